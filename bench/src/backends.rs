@@ -23,6 +23,12 @@ use crate::counting_channel::ConnectionOptions;
 use crate::error::{Error, Result};
 use crate::fixtures::Instance;
 
+/// Index of the client address among a server's addresses.
+const CLIENT_ADDRESS: usize = 0;
+
+/// The weight of a group that receives all traffic.
+pub(crate) const TOTAL_BASIS_POINTS: u32 = 10_000;
+
 /// A registry implementation to benchmark.
 #[async_trait]
 pub(crate) trait Backend: Send + Sync {
@@ -167,11 +173,13 @@ impl LookupResponse {
 }
 
 /// Returns the first line of `PROGRAM --version`, with `prefix` stripped.
-fn version_of(program: impl AsRef<std::ffi::OsStr>, prefix: &str) -> Result<String> {
+fn read_version(program: impl AsRef<std::ffi::OsStr>, prefix: &str) -> Result<String> {
     let program = program.as_ref();
-    let output = Command::new(program).arg("--version").output();
-    let output = output.map_err(Error::io(format!("run {}", program.display())))?;
-    let printed = String::from_utf8_lossy(&output.stdout);
-    let line = printed.lines().next().unwrap_or_default();
+    let output = Command::new(program)
+        .arg("--version")
+        .output()
+        .map_err(Error::io(format!("run {}", program.display())))?;
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let line = stdout.lines().next().unwrap_or_default();
     Ok(line.trim_start_matches(prefix).trim().to_owned())
 }

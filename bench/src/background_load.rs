@@ -43,8 +43,8 @@ impl BackgroundLoad {
     /// Returns each request type's p99 latency in milliseconds, and clears the samples.
     pub(crate) fn take_p99(&self) -> BTreeMap<&'static str, f64> {
         let mut latencies = self.latencies.lock();
-        let taken = std::mem::take(&mut *latencies).into_iter();
-        taken
+        std::mem::take(&mut *latencies)
+            .into_iter()
             .map(|(name, latencies)| (name, p99(latencies).as_secs_f64() * 1e3))
             .collect()
     }

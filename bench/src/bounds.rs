@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use crate::error::{Error, Result};
 use crate::report::{TRIMTAB, TRIMTAB_TLS, format_number};
-use crate::results::Results;
+use crate::results::{Results, RowKey};
 use crate::workloads::{
     RATE, deploy, expiry, failover, herd, keepalive, learners, long_windows, lookup, memory, pick,
     reconnect, rollouts, watch,
@@ -14,9 +14,7 @@ use crate::workloads::{
 struct Bound {
     /// [`TRIMTAB`] or [`TRIMTAB_TLS`].
     backend: &'static str,
-    workload: &'static str,
-    case: &'static str,
-    metric: &'static str,
+    row: RowKey<'static>,
     limit: Limit,
 }
 
@@ -29,38 +27,44 @@ enum Value {
     Fixed(f64),
     /// A multiple of another backend's median in the same row.
     Times(f64, &'static str),
-    /// A multiple of the median in another row: backend, workload, case and metric.
-    TimesRow(f64, [&'static str; 4]),
+    /// A multiple of [`TRIMTAB`]'s median in another row.
+    TimesRow(f64, RowKey<'static>),
 }
 
 use Limit::{Above, Below};
 use Value::{Fixed, Times, TimesRow};
 
-const fn bound([workload, case, metric]: [&'static str; 3], limit: Limit) -> Bound {
-    Bound {
-        backend: TRIMTAB,
+const fn row(workload: &'static str, case: &'static str, metric: &'static str) -> RowKey<'static> {
+    RowKey {
         workload,
         case,
         metric,
+    }
+}
+
+const fn bound(row: RowKey<'static>, limit: Limit) -> Bound {
+    Bound {
+        backend: TRIMTAB,
+        row,
         limit,
     }
 }
 
-const fn over_tls(row: [&'static str; 3], limit: Limit) -> Bound {
+const fn over_tls(row: RowKey<'static>, limit: Limit) -> Bound {
     Bound {
         backend: TRIMTAB_TLS,
         ..bound(row, limit)
     }
 }
 
-const REGISTER_64: [&str; 3] = ["register", "1 replica, 64 in flight", RATE];
-const REGISTER_512: [&str; 3] = ["register", "1 replica, 512 in flight", RATE];
-const REGISTER_3_64: [&str; 3] = ["register-3", "3 replicas, 64 in flight", RATE];
-const REGISTER_3_512: [&str; 3] = ["register-3", "3 replicas, 512 in flight", RATE];
-const REGISTER_MANY: [&str; 3] = ["register-3", "3 replicas, batches of 100", RATE];
-const KEEPALIVE: [&str; 3] = ["keepalive", "1 replica", RATE];
-const KEEPALIVE_3: [&str; 3] = ["keepalive-3", "3 replicas", RATE];
-const KEEPALIVE_LOG: [&str; 3] = ["keepalive-3", "3 replicas", keepalive::LOG_ENTRIES];
+const REGISTER_64: RowKey<'static> = row("register", "1 replica, 64 in flight", RATE);
+const REGISTER_512: RowKey<'static> = row("register", "1 replica, 512 in flight", RATE);
+const REGISTER_3_64: RowKey<'static> = row("register-3", "3 replicas, 64 in flight", RATE);
+const REGISTER_3_512: RowKey<'static> = row("register-3", "3 replicas, 512 in flight", RATE);
+const REGISTER_MANY: RowKey<'static> = row("register-3", "3 replicas, batches of 100", RATE);
+const KEEPALIVE: RowKey<'static> = row("keepalive", "1 replica", RATE);
+const KEEPALIVE_3: RowKey<'static> = row("keepalive-3", "3 replicas", RATE);
+const KEEPALIVE_LOG: RowKey<'static> = row("keepalive-3", "3 replicas", keepalive::LOG_ENTRIES);
 const WATCHERS: &str = "10000 watchers";
 const DEPLOY: &str = "1000 instances, 5000 watchers";
 const HERD: &str = "10000 callers";
@@ -85,127 +89,133 @@ const BOUNDS: &[Bound] = &[
     bound(KEEPALIVE, Above(Times(5.0, "etcd"))),
     bound(KEEPALIVE_3, Above(Times(5.0, "etcd"))),
     bound(KEEPALIVE_LOG, Below(Fixed(1.0))),
-    bound(["lookup", lookup::CASE, RATE], Above(Times(0.85, "null"))),
+    bound(
+        row("lookup", lookup::CASE, RATE),
+        Above(Times(0.85, "null")),
+    ),
     // The goal is to match etcd, with a 10% allowance for run-to-run variance.
     bound(
-        ["watch", WATCHERS, watch::LAST_WATCHER],
+        row("watch", WATCHERS, watch::LAST_WATCHER),
         Below(Times(1.1, "etcd")),
     ),
-    bound(["watch", WATCHERS, watch::CPU], Below(Times(1.0, "null"))),
-    bound(["watch", WATCHERS, watch::BYTES], Below(Times(1.0, "null"))),
     bound(
-        ["instance", WATCHERS, watch::LAST_WATCHER],
+        row("watch", WATCHERS, watch::CPU),
+        Below(Times(1.0, "null")),
+    ),
+    bound(
+        row("watch", WATCHERS, watch::BYTES),
+        Below(Times(1.0, "null")),
+    ),
+    bound(
+        row("instance", WATCHERS, watch::LAST_WATCHER),
         Below(Times(1.0, "etcd")),
     ),
     bound(
-        ["instance-x10", "100000 watchers", watch::LAST_WATCHER],
+        row("instance-x10", "100000 watchers", watch::LAST_WATCHER),
         Below(Times(1.0, "etcd")),
     ),
     bound(
-        ["xds", "5000 xDS clients", watch::CPU],
-        Below(TimesRow(
-            3.0,
-            [TRIMTAB, "xds", "5000 Rust clients", watch::CPU],
-        )),
+        row("xds", "5000 xDS clients", watch::CPU),
+        Below(TimesRow(3.0, row("xds", "5000 Rust clients", watch::CPU))),
     ),
-    bound(["deploy", DEPLOY, deploy::ROLLBACK], Below(Fixed(1.0))),
-    bound(["deploy", DEPLOY, deploy::SLOWEST], Below(Fixed(1.0))),
-    over_tls(["herd", HERD, herd::ELECTIONS], Below(Fixed(1.0))),
-    over_tls(["herd", HERD, herd::REMOVED], Below(Fixed(1.0))),
-    over_tls(["herd", HERD, herd::SLOWEST_WRITE], Below(Fixed(1.0))),
+    bound(row("deploy", DEPLOY, deploy::ROLLBACK), Below(Fixed(1.0))),
+    bound(row("deploy", DEPLOY, deploy::SLOWEST), Below(Fixed(1.0))),
+    over_tls(row("herd", HERD, herd::ELECTIONS), Below(Fixed(1.0))),
+    over_tls(row("herd", HERD, herd::REMOVED), Below(Fixed(1.0))),
+    over_tls(row("herd", HERD, herd::SLOWEST_WRITE), Below(Fixed(1.0))),
     // All replicas run on one machine, so busy learners slow the leader down by competing for CPU
     // caches. Allow 25% for that.
     bound(
-        [
+        row(
             "learners",
             "10000 callers on 2 learners",
             learners::LEADER_CPU,
-        ],
+        ),
         Below(TimesRow(
             1.25,
-            [TRIMTAB, "learners", learners::WITHOUT, learners::LEADER_CPU],
+            row("learners", learners::NO_CALLERS, learners::LEADER_CPU),
         )),
     ),
     bound(
-        ["memory", MEMORY, memory::PER_INSTANCE],
+        row("memory", MEMORY, memory::PER_INSTANCE),
         Below(Times(THIRD, "etcd")),
     ),
     bound(
-        ["memory", MEMORY, memory::RESTART],
+        row("memory", MEMORY, memory::RESTART),
         Below(Times(THIRD, "etcd")),
     ),
-    bound(["expiry", EXPIRY, expiry::REMOVED], Below(Fixed(1.0))),
+    bound(row("expiry", EXPIRY, expiry::REMOVED), Below(Fixed(1.0))),
     // Mass expiry shouldn't slow down other requests. The allowance is generous because a p99 over
     // a few seconds varies by 50% between runs.
     bound(
-        ["expiry", EXPIRY, expiry::LOOKUP_DURING],
+        row("expiry", EXPIRY, expiry::LOOKUP_DURING),
+        Below(TimesRow(2.0, row("expiry", EXPIRY, expiry::LOOKUP_BEFORE))),
+    ),
+    bound(
+        row("expiry", EXPIRY, expiry::REGISTER_DURING),
         Below(TimesRow(
             2.0,
-            [TRIMTAB, "expiry", EXPIRY, expiry::LOOKUP_BEFORE],
+            row("expiry", EXPIRY, expiry::REGISTER_BEFORE),
         )),
     ),
     bound(
-        ["expiry", EXPIRY, expiry::REGISTER_DURING],
-        Below(TimesRow(
-            2.0,
-            [TRIMTAB, "expiry", EXPIRY, expiry::REGISTER_BEFORE],
-        )),
-    ),
-    bound(
-        ["failover", failover::KILLED, failover::RECOVERY],
+        row("failover", failover::KILLED, failover::RECOVERY),
         Below(Fixed(0.5)),
     ),
     // The goal is 1 s, with a 0.5 s allowance.
     bound(
-        ["failover", failover::FROZEN, failover::RECOVERY],
+        row("failover", failover::FROZEN, failover::RECOVERY),
         Below(Fixed(1.5)),
     ),
     bound(
-        ["pick", pick::MANY, pick::REQUEST_FRACTION],
+        row("pick", pick::MANY, pick::REQUEST_FRACTION),
         Below(Fixed(1.0)),
     ),
     bound(
-        ["pick", pick::MANY, pick::RULES_REQUEST_FRACTION],
+        row("pick", pick::MANY, pick::RULES_REQUEST_FRACTION),
         Below(Fixed(2.0)),
     ),
     // Pick time should be independent of the endpoint count, within 50%.
     bound(
-        ["pick", pick::MANY, pick::TIME],
-        Below(TimesRow(1.5, [TRIMTAB, "pick", pick::FEW, pick::TIME])),
+        row("pick", pick::MANY, pick::TIME),
+        Below(TimesRow(1.5, row("pick", pick::FEW, pick::TIME))),
     ),
     // Unlike a tonic channel, the balancer records every request for load reports. This overhead is
     // relatively larger at high concurrency, where system calls are amortized.
     bound(
-        [PICK, REQUEST_1, pick::BALANCER],
-        Below(TimesRow(1.1, [TRIMTAB, PICK, REQUEST_1, pick::CHANNEL])),
+        row(PICK, REQUEST_1, pick::BALANCER),
+        Below(TimesRow(1.1, row(PICK, REQUEST_1, pick::CHANNEL))),
     ),
     bound(
-        [PICK, REQUEST_64, pick::BALANCER],
-        Below(TimesRow(1.25, [TRIMTAB, PICK, REQUEST_64, pick::CHANNEL])),
+        row(PICK, REQUEST_64, pick::BALANCER),
+        Below(TimesRow(1.25, row(PICK, REQUEST_64, pick::CHANNEL))),
     ),
     bound(
-        ["rollouts", "1000 rollouts", rollouts::ADDED_CPU],
+        row("rollouts", "1000 rollouts", rollouts::ADDED_CPU),
         Below(Fixed(10.0)),
     ),
     bound(
-        [
+        row(
             "dependencies",
             "1000 services",
             rollouts::dependencies::ADDED_CPU,
-        ],
+        ),
         Below(Fixed(10.0)),
     ),
     bound(
-        ["long-windows", "1000 services", long_windows::ADDED_CPU],
+        row("long-windows", "1000 services", long_windows::ADDED_CPU),
         Below(Fixed(5.0)),
     ),
-    over_tls(["lookup", lookup::CASE, RATE], Above(Times(0.7, TRIMTAB))),
     over_tls(
-        ["failover", failover::KILLED, failover::RECOVERY],
+        row("lookup", lookup::CASE, RATE),
+        Above(Times(0.7, TRIMTAB)),
+    ),
+    over_tls(
+        row("failover", failover::KILLED, failover::RECOVERY),
         Below(Fixed(1.0)),
     ),
     over_tls(
-        ["reconnect", reconnect::CASE, reconnect::TIME],
+        row("reconnect", reconnect::CASE, reconnect::TIME),
         Below(Fixed(8.0)),
     ),
 ];
@@ -241,36 +251,42 @@ impl Verdicts {
 pub(crate) fn evaluate(results: &Results, workloads: &[&str]) -> Verdicts {
     let mut verdicts = Verdicts::default();
     for bound in BOUNDS {
-        if !workloads.contains(&bound.workload) {
+        if !workloads.contains(&bound.row.workload) {
             continue;
         }
-        let key = [bound.workload, bound.case, bound.metric];
-        let measured = median(results, [bound.backend, key[0], key[1], key[2]]);
+
+        let measured = median(results, bound.backend, bound.row);
         let (direction, value) = match &bound.limit {
             Above(value) => ("above", value),
             Below(value) => ("below", value),
         };
-        let (limit, origin) = value.resolve(results, key);
+        let limit = value.resolve(results, bound.row);
+        let origin = value.describe_origin();
+
         let name = bound.name();
         let [shown_value, shown_limit] =
             [measured, limit].map(|value| value.map_or("?".into(), format_number));
         let required = format!("{direction} {shown_limit}{origin}");
+
         let (verdict, failure) = match (measured, limit, &bound.limit) {
-            (Err(backend), ..) | (_, Err(backend), _) => {
+            (Err(NoData { backend }), ..) | (_, Err(NoData { backend }), _) => {
                 ("**no data**", Some(format!("no data from {backend}")))
             }
             (Ok(measured), Ok(limit), Above(_)) if measured > limit => ("yes", None),
             (Ok(measured), Ok(limit), Below(_)) if measured < limit => ("yes", None),
             _ => ("**no**", Some(format!("{shown_value} is not {required}"))),
         };
-        let failure = failure.map(|failure| format!("{name}: {failure}"));
-        verdicts.failures.extend(failure);
+        if let Some(failure) = failure {
+            verdicts.failures.push(format!("{name}: {failure}"));
+        }
+
         // Writing to a `String` can't fail.
         let _written = writeln!(
             verdicts.table,
             "| {name} | {shown_value} | {required} | {verdict} |"
         );
     }
+
     if !verdicts.table.is_empty() {
         let head = "| bound | measured | required | passed |\n|---|---:|---|---|\n";
         verdicts.table.insert_str(0, head);
@@ -278,13 +294,20 @@ pub(crate) fn evaluate(results: &Results, workloads: &[&str]) -> Verdicts {
     verdicts
 }
 
-/// A measured value, or the name of the backend whose data is missing.
-type Measured = std::result::Result<f64, &'static str>;
+/// A backend has no usable measurement in a row.
+#[derive(Clone, Copy)]
+struct NoData {
+    backend: &'static str,
+}
 
-fn median(results: &Results, [backend, workload, case, metric]: [&'static str; 4]) -> Measured {
-    let median = results.median(backend, workload, case, metric);
+type Measured = std::result::Result<f64, NoData>;
+
+fn median(results: &Results, backend: &'static str, row: RowKey<'_>) -> Measured {
+    let median = results.median(backend, row);
     // Non-finite values come from dividing by a zero count, so treat them as missing.
-    median.filter(|median| median.is_finite()).ok_or(backend)
+    median
+        .filter(|median| median.is_finite())
+        .ok_or(NoData { backend })
 }
 
 impl Bound {
@@ -294,24 +317,32 @@ impl Bound {
         } else {
             ""
         };
-        format!("{}{tls}: {}, {}", self.workload, self.case, self.metric)
+        format!(
+            "{}{tls}: {}, {}",
+            self.row.workload, self.row.case, self.row.metric
+        )
     }
 }
 
 impl Value {
-    /// Returns the limit for this run and a note on how it was derived.
-    fn resolve(&self, results: &Results, key: [&'static str; 3]) -> (Measured, String) {
-        let (factor, row, origin) = match *self {
-            Fixed(value) => return (Ok(value), String::new()),
-            Times(factor, backend) => (
-                factor,
-                [backend, key[0], key[1], key[2]],
-                backend.to_owned(),
-            ),
-            TimesRow(factor, row) => (factor, row, format!("{}, {}: {}", row[0], row[2], row[3])),
-        };
-        let limit = median(results, row).map(|median| factor * median);
-        (limit, format!(" ({} x {origin})", format_number(factor)))
+    /// Returns this run's limit for `row`.
+    fn resolve(&self, results: &Results, row: RowKey<'_>) -> Measured {
+        match *self {
+            Fixed(value) => Ok(value),
+            Times(factor, backend) => Ok(factor * median(results, backend, row)?),
+            TimesRow(factor, reference) => Ok(factor * median(results, TRIMTAB, reference)?),
+        }
+    }
+
+    /// Returns a note on how the limit is derived, which is empty for a fixed limit.
+    fn describe_origin(&self) -> String {
+        match *self {
+            Fixed(_) => String::new(),
+            Times(factor, backend) => format!(" ({} x {backend})", format_number(factor)),
+            TimesRow(factor, RowKey { case, metric, .. }) => {
+                format!(" ({} x {TRIMTAB}, {case}: {metric})", format_number(factor))
+            }
+        }
     }
 }
 
@@ -324,8 +355,8 @@ mod tests {
     fn check_register(rates: &[(&'static str, f64)]) -> Option<String> {
         let mut results = Results::default();
         for &(backend, rate) in rates {
-            for [workload, case, metric] in [REGISTER_64, REGISTER_512] {
-                results.add([workload, backend], case, metric, rate);
+            for key in [REGISTER_64, REGISTER_512] {
+                results.add(backend, key, rate);
             }
         }
         let checked = evaluate(&results, &["register"]).check();
@@ -351,8 +382,8 @@ mod tests {
         let check = |own| {
             let mut results = Results::default();
             for (backend, bytes, seconds) in [("trimtab", own, 0.5), ("etcd", 2_700.0, 2.0)] {
-                results.add(["memory", backend], MEMORY, memory::PER_INSTANCE, bytes);
-                results.add(["memory", backend], MEMORY, memory::RESTART, seconds);
+                results.add(backend, row("memory", MEMORY, memory::PER_INSTANCE), bytes);
+                results.add(backend, row("memory", MEMORY, memory::RESTART), seconds);
             }
             evaluate(&results, &["memory"]).check()
         };
@@ -385,7 +416,9 @@ mod tests {
     #[test]
     fn each_workload_has_a_bound_and_each_bound_has_a_workload() {
         for workload in WORKLOADS {
-            let has_bound = BOUNDS.iter().any(|bound| bound.workload == workload.name);
+            let has_bound = BOUNDS
+                .iter()
+                .any(|bound| bound.row.workload == workload.name);
             assert!(has_bound, "{}", workload.name);
         }
         let names: Vec<&str> = WORKLOADS.iter().map(|workload| workload.name).collect();

@@ -17,8 +17,10 @@ pub(crate) struct CallerRuntime {
 
 impl CallerRuntime {
     pub(crate) fn start() -> Result<Self> {
-        let runtime = Builder::new_multi_thread().enable_all().build();
-        let runtime = runtime.map_err(Error::io("start a runtime"))?;
+        let runtime = Builder::new_multi_thread()
+            .enable_all()
+            .build()
+            .map_err(Error::io("start a runtime"))?;
         Ok(Self {
             handle: runtime.handle().clone(),
             runtime: Some(runtime),

@@ -39,10 +39,12 @@ where
 {
     let cpu_before = cluster.cpu();
     let started_at = Instant::now();
+
     let next_number = Arc::new(AtomicUsize::new(0));
     let mut workers = JoinSet::new();
     for worker in 0..in_flight {
-        let (request, next_number) = (request.clone(), next_number.clone());
+        let request = request.clone();
+        let next_number = next_number.clone();
         workers.spawn(async move {
             while started_at.elapsed() < duration {
                 request(worker, next_number.fetch_add(1, Relaxed)).await?;
@@ -50,9 +52,11 @@ where
             Ok::<_, Error>(())
         });
     }
+
     while let Some(result) = workers.join_next().await {
         result.map_err(Error::other("join a worker task"))??;
     }
+
     Ok(ClosedLoop {
         elapsed: started_at.elapsed(),
         requests: next_number.load(Relaxed),

@@ -89,7 +89,9 @@ impl CompareArgs {
         let mut backends: Vec<Box<dyn Backend>> = Vec::new();
         for name in names {
             let is_selected = self.backends.iter().any(|selected| selected == name);
-            let is_used = workloads.iter().any(|used| used.backends.contains(&name));
+            let is_used = workloads
+                .iter()
+                .any(|workload| workload.backends.contains(&name));
             if is_used && (is_selected || self.backends.is_empty()) {
                 backends.push(match name {
                     "null" => Box::new(Null),
@@ -120,10 +122,12 @@ fn check_names(flag: &str, given: &[String], names: &[&str]) -> Result<()> {
 }
 
 pub(crate) async fn run(args: &CompareArgs) -> Result<()> {
-    let (profile, workloads) = (args.profile(), args.workloads()?);
+    let profile = args.profile();
+    let workloads = args.workloads()?;
     for workload in &workloads {
         log(&format!("{:>12}: {}", workload.name, workload.description));
     }
+
     let backends = args.backends(&workloads)?;
     raise_file_limit();
     let directory = args.servers.create_directory()?;
@@ -135,20 +139,24 @@ pub(crate) async fn run(args: &CompareArgs) -> Result<()> {
         results: Results::default(),
     };
     log(&report.host.to_string());
+
     run_all(&workloads, &backends, directory.path(), &mut report).await?;
     if let Some(path) = &args.output {
-        let text = serde_json::to_string_pretty(&report);
-        let text = text.map_err(Error::other("encode the results"))? + "\n";
+        let text = serde_json::to_string_pretty(&report)
+            .map_err(Error::other("encode the results"))?
+            + "\n";
         fs::write(path, text).map_err(Error::io(format!("write {}", path.display())))?;
     }
+
     let verdicts = if args.quick {
         bounds::Verdicts::default()
     } else {
         let names: Vec<&str> = workloads.iter().map(|workload| workload.name).collect();
         bounds::evaluate(&report.results, &names)
     };
-    let written = writeln!(io::stdout(), "{}\n{}", verdicts.table, report.markdown());
-    written.map_err(Error::io("print the results"))?;
+    writeln!(io::stdout(), "{}\n{}", verdicts.table, report.markdown())
+        .map_err(Error::io("print the results"))?;
+
     if !report.failures.is_empty() {
         return Err(Error::Other(report.failures.join("\n")));
     }
@@ -186,23 +194,22 @@ async fn run_all(
 ) -> Result<()> {
     let plan = plan_runs(workloads, backends, report.profile.rounds);
     for (number, (workload, backend)) in plan.iter().enumerate() {
-        let directory = tempfile::tempdir_in(directory);
-        let directory = directory.map_err(Error::io("create a data directory"))?;
+        let directory =
+            tempfile::tempdir_in(directory).map_err(Error::io("create a data directory"))?;
         let limit = RUN_TIMEOUT + Duration::from_millis(report.profile.instances as u64);
+        let trial = Trial {
+            workload: workload.name,
+            backend: *backend,
+            profile: &report.profile,
+            directory: directory.path(),
+            results: &mut report.results,
+        };
+
         let started_at = Instant::now();
-        let result = timeout(
-            limit,
-            (workload.run)(Trial {
-                workload: workload.name,
-                backend: *backend,
-                profile: &report.profile,
-                directory: directory.path(),
-                results: &mut report.results,
-            }),
-        );
-        let result = result.await;
-        let result =
-            result.unwrap_or_else(|_| Err(Error::Timeout("the workload".to_owned(), limit)));
+        let result = timeout(limit, (workload.run)(trial))
+            .await
+            .unwrap_or_else(|_| Err(Error::Timeout("the workload".to_owned(), limit)));
+
         let run = format!("{} with {}", workload.name, backend.name());
         let seconds = started_at.elapsed().as_secs_f64();
         log(&format!(
@@ -233,8 +240,9 @@ fn plan_runs<'a>(
             .collect();
         for _ in 0..rounds {
             plan.extend(backends.iter().map(|&backend| (workload, backend)));
-            let step = backends.len().min(1);
-            backends.rotate_left(step);
+            if !backends.is_empty() {
+                backends.rotate_left(1);
+            }
         }
     }
     plan

@@ -71,8 +71,10 @@ async fn connect(address: SocketAddr, options: &ConnectionOptions) -> Result<Cha
     if options.pings {
         endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL);
     }
+
     let connector = service_fn(move |_| {
-        let (received, tls) = (received.clone(), tls.clone());
+        let received = received.clone();
+        let tls = tls.clone();
         async move {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
@@ -90,8 +92,10 @@ async fn connect(address: SocketAddr, options: &ConnectionOptions) -> Result<Cha
             io::Result::Ok(TokioIo::new(CountingStream { stream, received }))
         }
     });
-    let connected = endpoint.connect_with_connector(connector).await;
-    connected.map_err(Error::other(&format!("connect to {address}")))
+    endpoint
+        .connect_with_connector(connector)
+        .await
+        .map_err(Error::other(&format!("connect to {address}")))
 }
 
 /// A connection that counts bytes received after TLS decryption.
@@ -108,10 +112,10 @@ impl AsyncRead for CountingStream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
-        let read = buf.filled().len() - before;
-        self.received.fetch_add(read as u64, Relaxed);
-        polled
+        let poll = Pin::new(&mut self.stream).poll_read(cx, buf);
+        let bytes_read = buf.filled().len() - before;
+        self.received.fetch_add(bytes_read as u64, Relaxed);
+        poll
     }
 }
 

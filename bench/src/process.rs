@@ -15,6 +15,9 @@ use crate::error::{Error, Result};
 /// How much of a failed server's log to include in the error.
 const LOG_TAIL_BYTES: usize = 2_000;
 
+/// The unit of CPU times in `/proc/PID/stat`.
+const MILLIS_PER_TICK: u64 = 10;
+
 /// A server process, killed on drop.
 #[derive(Debug)]
 pub(crate) struct Process {
@@ -52,25 +55,28 @@ impl Process {
     /// The kernel reports per-thread times in nanoseconds, but per-process times only in 10 ms
     /// ticks.
     pub(crate) fn cpu(&self) -> Duration {
-        let threads = fs::read_dir(format!("/proc/{}/task", self.child.id()));
+        let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.child.id())) else {
+            return Duration::ZERO;
+        };
+
         let cpu_nanos = |thread: fs::DirEntry| -> Option<u64> {
             let stat = fs::read_to_string(thread.path().join("schedstat")).ok()?;
             stat.split(' ').next()?.parse().ok()
         };
-        let threads = threads.into_iter().flatten().flatten();
-        Duration::from_nanos(threads.filter_map(cpu_nanos).sum())
+        Duration::from_nanos(threads.flatten().filter_map(cpu_nanos).sum())
     }
 
     /// Returns the process's CPU time at 10 ms resolution, including threads that have exited.
     pub(crate) fn total_cpu(&self) -> Result<Duration> {
         let path = format!("/proc/{}/stat", self.child.id());
         let stat = fs::read_to_string(&path).map_err(Error::io(format!("read {path}")))?;
+
         // Skip past `comm` (field 2), which may contain spaces, to `utime` and `stime` (14 and 15).
         let (_, fields) = stat.rsplit_once(')').unwrap_or_default();
         let times = fields.split_whitespace().skip(11).take(2);
         let ticks: std::result::Result<u64, _> = times.map(str::parse::<u64>).sum();
         let ticks = ticks.map_err(Error::other("parse CPU time"))?;
-        Ok(Duration::from_millis(10 * ticks))
+        Ok(Duration::from_millis(MILLIS_PER_TICK * ticks))
     }
 
     /// Returns resident memory in bytes, or 0 if the process has exited.
@@ -83,7 +89,7 @@ impl Process {
     }
 
     /// Returns an error containing the log's tail if the process has exited.
-    pub(crate) fn check(&mut self) -> Result<()> {
+    pub(crate) fn check_running(&mut self) -> Result<()> {
         let status = self.child.try_wait();
         match status.map_err(Error::io(format!("wait for {}", self.name)))? {
             None => Ok(()),
@@ -116,8 +122,9 @@ impl Process {
     fn signal(&self, signal: Signal) -> Result<()> {
         let id = i32::try_from(self.id()).ok().and_then(Pid::from_raw);
         let id = id.ok_or_else(|| Error::Other(format!("{} has an invalid PID", self.name)))?;
-        let sent = kill_process(id, signal).map_err(io::Error::from);
-        sent.map_err(Error::io(format!("send a signal to {}", self.name)))
+        kill_process(id, signal)
+            .map_err(io::Error::from)
+            .map_err(Error::io(format!("send a signal to {}", self.name)))
     }
 }
 

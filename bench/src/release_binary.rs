@@ -13,6 +13,7 @@ pub(crate) fn find(program: &str) -> Result<PathBuf> {
     let target = executable.parent().and_then(Path::parent);
     let target =
         target.ok_or_else(|| Error::Other("failed to find the target directory".to_owned()))?;
+
     let build = format!("cargo build --release -p {program}");
     if let Some(cargo) = std::env::var_os("CARGO") {
         let status = Command::new(cargo)
@@ -26,6 +27,7 @@ pub(crate) fn find(program: &str) -> Result<PathBuf> {
             return Err(Error::Other(format!("`{build}` failed: {status}")));
         }
     }
+
     let binary = target.join("release").join(program);
     if binary.exists() {
         Ok(binary)

@@ -55,6 +55,7 @@ impl Report {
             } = backend;
             writeln!(out, "| {name} | {version} | {durability} |")?;
         }
+
         let rows = &self.results.rows;
         for workload in rows.chunk_by(|a, b| a.workload == b.workload) {
             write!(out, "\n| {} | |", workload[0].workload)?;
@@ -62,6 +63,7 @@ impl Report {
                 write!(out, " {} |", backend.name)?;
             }
             writeln!(out, "\n|---|---|{}", "---:|".repeat(self.backends.len()))?;
+
             for row in workload {
                 let cells = self
                     .backends
@@ -77,6 +79,7 @@ impl Report {
                 )?;
             }
         }
+
         writeln!(out)?;
         for failure in &self.failures {
             writeln!(out, "- {failure}")?;
@@ -86,10 +89,17 @@ impl Report {
 }
 
 fn format_cell(row: &Row, backend: &str) -> String {
-    match row.spread(backend).map(|spread| spread.map(format_number)) {
-        None => String::new(),
-        Some([min, median, max]) if min == max => median,
-        Some([min, median, max]) => format!("{median} ({min}–{max})"),
+    let Some(spread) = row.spread(backend) else {
+        return String::new();
+    };
+
+    let min = format_number(spread.min);
+    let median = format_number(spread.median);
+    let max = format_number(spread.max);
+    if min == max {
+        median
+    } else {
+        format!("{median} ({min}–{max})")
     }
 }
 

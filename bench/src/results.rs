@@ -19,6 +19,22 @@ pub(crate) struct Values {
     pub(crate) by_round: Vec<f64>,
 }
 
+/// Identifies a [`Row`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RowKey<'a> {
+    pub(crate) workload: &'static str,
+    pub(crate) case: &'a str,
+    pub(crate) metric: &'static str,
+}
+
+/// A summary of one backend's values across rounds.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Spread {
+    pub(crate) min: f64,
+    pub(crate) median: f64,
+    pub(crate) max: f64,
+}
+
 /// All result rows, in insertion order.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Results {
@@ -26,26 +42,21 @@ pub(crate) struct Results {
 }
 
 impl Results {
-    pub(crate) fn add(
-        &mut self,
-        [workload, backend]: [&'static str; 2],
-        case: &str,
-        metric: &'static str,
-        value: f64,
-    ) {
-        let rows = &mut self.rows;
-        let is_same =
-            |row: &Row| (row.workload, &*row.case, row.metric) == (workload, case, metric);
-        let index = rows.iter().position(is_same).unwrap_or_else(|| {
-            rows.push(Row {
-                workload,
-                case: case.to_owned(),
-                metric,
-                values: Vec::new(),
-            });
-            rows.len() - 1
-        });
-        let values = &mut rows[index].values;
+    pub(crate) fn add(&mut self, backend: &'static str, key: RowKey<'_>, value: f64) {
+        let index = match self.rows.iter().position(|row| row.has_key(key)) {
+            Some(index) => index,
+            None => {
+                self.rows.push(Row {
+                    workload: key.workload,
+                    case: key.case.to_owned(),
+                    metric: key.metric,
+                    values: Vec::new(),
+                });
+                self.rows.len() - 1
+            }
+        };
+
+        let values = &mut self.rows[index].values;
         match values.iter_mut().find(|values| values.backend == backend) {
             Some(values) => values.by_round.push(value),
             None => values.push(Values {
@@ -56,33 +67,32 @@ impl Results {
     }
 
     /// Returns a backend's median across rounds, or `None` if it has no data.
-    pub(crate) fn median(
-        &self,
-        backend: &str,
-        workload: &str,
-        case: &str,
-        metric: &str,
-    ) -> Option<f64> {
-        let is_same =
-            |row: &&Row| (row.workload, &*row.case, row.metric) == (workload, case, metric);
-        let row = self.rows.iter().find(is_same)?;
-        Some(row.spread(backend)?[1])
+    pub(crate) fn median(&self, backend: &str, key: RowKey<'_>) -> Option<f64> {
+        let row = self.rows.iter().find(|row| row.has_key(key))?;
+        Some(row.spread(backend)?.median)
     }
 }
 
 impl Row {
+    fn has_key(&self, key: RowKey<'_>) -> bool {
+        self.workload == key.workload && self.case == key.case && self.metric == key.metric
+    }
+
     /// Returns a backend's minimum, median and maximum across rounds, or `None` if it has no data.
-    pub(crate) fn spread(&self, backend: &str) -> Option<[f64; 3]> {
+    pub(crate) fn spread(&self, backend: &str) -> Option<Spread> {
         let values = self
             .values
             .iter()
             .find(|values| values.backend == backend)?;
         let mut sorted = values.by_round.clone();
         sorted.sort_by(f64::total_cmp);
-        let (min, max) = (*sorted.first()?, *sorted.last()?);
-        let (lower, upper) = ((sorted.len() - 1) / 2, sorted.len() / 2);
+
+        let min = *sorted.first()?;
+        let max = *sorted.last()?;
+        let lower = (sorted.len() - 1) / 2;
+        let upper = sorted.len() / 2;
         let median = f64::midpoint(sorted[lower], sorted[upper]);
-        Some([min, median, max])
+        Some(Spread { min, median, max })
     }
 }
 
@@ -93,20 +103,25 @@ mod tests {
     #[test]
     fn rounds_are_aggregated_per_row_and_backend() {
         let mut results = Results::default();
+        let key = RowKey {
+            workload: "register",
+            case: "1 replica",
+            metric: "throughput (ops/s)",
+        };
         for value in [1.0, 9.0, 3.0] {
-            results.add(
-                ["register", "null"],
-                "1 replica",
-                "throughput (ops/s)",
-                value,
-            );
+            results.add("null", key, value);
         }
-        results.add(["register", "etcd"], "1 replica", "throughput (ops/s)", 5.0);
-        results.add(["register", "etcd"], "1 replica", "throughput (ops/s)", 6.0);
+        results.add("etcd", key, 5.0);
+        results.add("etcd", key, 6.0);
+
         assert_eq!(results.rows.len(), 1);
-        assert_eq!(results.rows[0].spread("null"), Some([1.0, 3.0, 9.0]));
-        let median =
-            |backend| results.median(backend, "register", "1 replica", "throughput (ops/s)");
+        let spread = Spread {
+            min: 1.0,
+            median: 3.0,
+            max: 9.0,
+        };
+        assert_eq!(results.rows[0].spread("null"), Some(spread));
+        let median = |backend| results.median(backend, key);
         assert_eq!(median("etcd"), Some(5.5));
         assert_eq!(median("trimtab"), None);
     }

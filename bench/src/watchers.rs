@@ -46,7 +46,8 @@ struct Progress {
 
 impl Watchers {
     pub(crate) fn follow(watchers: Vec<Box<dyn Watcher>>) -> Self {
-        let (mut progress, mut tasks) = (Vec::new(), JoinSet::new());
+        let mut progress = Vec::new();
+        let mut tasks = JoinSet::new();
         for mut watcher in watchers {
             let watcher_progress = Arc::<Progress>::default();
             progress.push(Arc::clone(&watcher_progress));

@@ -28,7 +28,7 @@ use serde::Serialize;
 use crate::backends::{Backend, Cluster};
 use crate::closed_loop::ClosedLoop;
 use crate::error::Result;
-use crate::results::Results;
+use crate::results::{Results, RowKey};
 
 /// The metric for completed operations per second.
 pub(crate) const RATE: &str = "throughput (ops/s)";
@@ -79,19 +79,19 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         name: "watch",
         description: "time for a weight change to reach 10,000 watchers",
         backends: ALL_BACKENDS,
-        run: |trial| Box::pin(watch::weights(trial)),
+        run: |trial| Box::pin(watch::run_weight_changes(trial)),
     },
     Workload {
         name: "instance",
         description: "time for an instance change to reach 10,000 watchers, with 100 ms between changes",
         backends: &["trimtab", "etcd"],
-        run: |trial| Box::pin(watch::instance(trial, 1)),
+        run: |trial| Box::pin(watch::run_instance_changes(trial, 1)),
     },
     Workload {
         name: "instance-x10",
         description: "time for an instance change to reach 100,000 watchers",
         backends: &["trimtab", "etcd"],
-        run: |trial| Box::pin(watch::instance(trial, 10)),
+        run: |trial| Box::pin(watch::run_instance_changes(trial, 10)),
     },
     Workload {
         name: "xds",
@@ -168,7 +168,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
 ];
 
 /// Formats a number of replicas: "1 replica", "3 replicas".
-fn replicas(count: usize) -> String {
+fn format_replicas(count: usize) -> String {
     format!("{count} replica{}", if count == 1 { "" } else { "s" })
 }
 
@@ -188,8 +188,12 @@ impl<'a> Trial<'a> {
     }
 
     pub(crate) fn record(&mut self, case: &str, metric: &'static str, value: f64) {
-        let key = [self.workload, self.backend.name()];
-        self.results.add(key, case, metric, value);
+        let key = RowKey {
+            workload: self.workload,
+            case,
+            metric,
+        };
+        self.results.add(self.backend.name(), key, value);
     }
 
     /// Records throughput and server CPU per operation for a closed loop.

@@ -3,7 +3,9 @@
 use clap::Command;
 
 /// The most common commands, which are listed with their descriptions.
-const PRIMARY_COMMANDS: &str = "demo run xds check status console rollout rollback teardown";
+const PRIMARY_COMMANDS: &[&str] = &[
+    "demo", "run", "xds", "check", "status", "console", "rollout", "rollback", "teardown",
+];
 
 /// The remaining commands, grouped by task and listed by name only.
 const COMMAND_GROUPS: &[(&str, &str)] = &[
@@ -34,7 +36,7 @@ pub(crate) fn with_groups(command: Command) -> Command {
 
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
     for subcommand in PRIMARY_COMMANDS
-        .split(' ')
+        .iter()
         .filter_map(|name| command.find_subcommand(name))
     {
         let name = subcommand.get_name();
@@ -44,11 +46,8 @@ pub(crate) fn with_groups(command: Command) -> Command {
 
     template += "\n";
     for (title, names) in COMMAND_GROUPS {
-        template += &format!(
-            "{heading}{title}{heading:#}{:1$}{names}\n",
-            "",
-            TITLE_WIDTH - title.len()
-        );
+        let padding = " ".repeat(TITLE_WIDTH - title.len());
+        template += &format!("{heading}{title}{heading:#}{padding}{names}\n");
     }
 
     template += "\nAdd --help to a command to see its options and examples.";

@@ -9,7 +9,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt};
 
 use crate::error::{CliError, ErrorReason};
-use crate::output::{queue, to_stderr};
+use crate::output::{Format, queue, to_stderr};
 
 /// Silences `h2` and the `hickory` DNS crates, which log every invalid request and would let a
 /// client fill the disk.
@@ -44,17 +44,20 @@ pub(crate) fn start(default: &str, format: LogFormat) -> Result<(), CliError> {
             )
         })?;
 
-    queue::start(format == LogFormat::Json)?;
+    queue::start(match format {
+        LogFormat::Text => Format::Table,
+        LogFormat::Json => Format::Json,
+    })?;
 
     let colored = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let lines = fmt::layer().with_writer(|| LogWriter).with_ansi(colored);
-    let lines = match format {
-        LogFormat::Text => lines.boxed(),
-        LogFormat::Json => lines.json().boxed(),
+    let layer = fmt::layer().with_writer(|| LogWriter).with_ansi(colored);
+    let layer = match format {
+        LogFormat::Text => layer.boxed(),
+        LogFormat::Json => layer.json().boxed(),
     };
 
     tracing_subscriber::registry()
-        .with(lines.with_filter(filter))
+        .with(layer.with_filter(filter))
         .init();
     Ok(())
 }

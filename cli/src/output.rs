@@ -72,6 +72,10 @@ impl Output {
         }
     }
 
+    pub(crate) fn format(self) -> Format {
+        self.format
+    }
+
     pub(crate) fn is_json(self) -> bool {
         self.format == Format::Json
     }
@@ -89,7 +93,10 @@ impl Output {
     ) -> Result<(), CliError> {
         match self.format {
             Format::Table => self.text(&table(value)),
-            Format::Json => self.text(&(to_json(value, true)? + "\n")),
+            Format::Json => {
+                let json = serde_json::to_string_pretty(value).map_err(serialization_error)?;
+                self.text(&(json + "\n"))
+            }
         }
     }
 
@@ -101,7 +108,10 @@ impl Output {
     ) -> Result<(), CliError> {
         match self.format {
             Format::Table => to_stdout(&text(value)),
-            Format::Json => to_stdout(&(to_json(value, false)? + "\n")),
+            Format::Json => {
+                let json = serde_json::to_string(value).map_err(serialization_error)?;
+                to_stdout(&(json + "\n"))
+            }
         }
     }
 
@@ -215,18 +225,11 @@ impl Output {
     }
 }
 
-fn to_json<T: Serialize>(value: &T, pretty: bool) -> Result<String, CliError> {
-    let result = if pretty {
-        serde_json::to_string_pretty(value)
-    } else {
-        serde_json::to_string(value)
-    };
-    result.map_err(|error| {
-        CliError::new(
-            ErrorReason::Failed,
-            format!("failed to serialize JSON: {error}"),
-        )
-    })
+fn serialization_error(error: serde_json::Error) -> CliError {
+    CliError::new(
+        ErrorReason::Failed,
+        format!("failed to serialize JSON: {error}"),
+    )
 }
 
 /// Writes to stdout. A closed pipe maps to [`ErrorReason::BrokenPipe`], so that

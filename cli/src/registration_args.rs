@@ -49,7 +49,7 @@ pub(crate) struct RegistrationArgs {
 
 /// This limit and those below mirror the registry's, so that bad flags fail before the application
 /// starts.
-const NAME_BYTES_MAX: usize = 63;
+pub(crate) const NAME_BYTES_MAX: usize = 63;
 const ID_BYTES_MAX: usize = 253;
 const CAPACITY_RANGE: RangeInclusive<u32> = 1..=10_000;
 const TTL_RANGE: RangeInclusive<Duration> = Duration::from_secs(3)..=Duration::from_secs(600);
@@ -87,20 +87,25 @@ impl RegistrationArgs {
         check_name("--group", group, NAME_BYTES_MAX)?;
 
         // An ID containing a colon is an address, which is exempt from the naming rules.
-        if let Some(id) = self.id.as_ref().filter(|id| !id.contains(':')) {
+        if let Some(id) = &self.id
+            && !id.contains(':')
+        {
             check_name("--id", id, ID_BYTES_MAX)?;
         }
-        if let Some(zone) = self.zone.as_ref().filter(|zone| !zone.is_empty()) {
+        if let Some(zone) = &self.zone
+            && !zone.is_empty()
+        {
             check_name("--zone", zone, ID_BYTES_MAX)?;
         }
 
-        if let Some(capacity) = self
-            .capacity
-            .filter(|capacity| !CAPACITY_RANGE.contains(capacity))
+        if let Some(capacity) = self.capacity
+            && !CAPACITY_RANGE.contains(&capacity)
         {
             return Err(InvalidFlag::Capacity { capacity });
         }
-        if let Some(ttl) = self.ttl.filter(|ttl| !TTL_RANGE.contains(ttl)) {
+        if let Some(ttl) = self.ttl
+            && !TTL_RANGE.contains(&ttl)
+        {
             return Err(InvalidFlag::Ttl { ttl });
         }
         Ok(())

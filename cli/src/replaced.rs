@@ -77,8 +77,8 @@ fn replaces(later: &RouteChange, original: &RouteChange) -> bool {
     if before.weights != intended.weights {
         current.weights != intended.weights
     } else if before.rules != intended.rules {
-        rules::except(intended, before).any(|added| !current.rules.contains(added))
-            || rules::except(before, intended).any(|removed| current.rules.contains(removed))
+        rules::difference(intended, before).any(|added| !current.rules.contains(added))
+            || rules::difference(before, intended).any(|removed| current.rules.contains(removed))
     } else {
         current.policy != intended.policy
     }

@@ -70,7 +70,7 @@ pub(crate) async fn for_acks(
         |extra| Instant::now() + context.remaining_wait_with_extra(extra),
         |report| output.progress(&report.summary()),
     );
-    let replaced = async {
+    let watch_for_overwrite = async {
         loop {
             sleep(CHECK_INTERVAL).await;
             check().await?;
@@ -80,7 +80,7 @@ pub(crate) async fn for_acks(
 
     let report = tokio::select! {
         report = acks => report,
-        replaced = replaced => replaced,
+        failure = watch_for_overwrite => failure,
         () = interrupted => {
             let message = format!("interrupted: not all callers confirmed revision {revision}");
             Err(CliError::new(ErrorReason::WaitTimeout, message).hint(TIMEOUT_HINT))
@@ -171,14 +171,19 @@ impl AckReport {
         previous_report: Option<&AckReport>,
     ) -> Self {
         let elapsed_ms = milliseconds(elapsed);
-        let all_confirmed = progress.confirmed == progress.callers;
-        let propagation_ms =
-            previous_report.and_then(|previous_report| previous_report.propagation_ms);
+        let propagation_ms = if progress.confirmed == progress.callers {
+            // Keep the time of the first report in which every caller had acked.
+            let previous_ms = previous_report.and_then(|report| report.propagation_ms);
+            Some(previous_ms.unwrap_or(elapsed_ms))
+        } else {
+            None
+        };
+
         Self {
             revision,
             progress,
             elapsed_ms,
-            propagation_ms: all_confirmed.then_some(propagation_ms.unwrap_or(elapsed_ms)),
+            propagation_ms,
             last_error: None,
         }
     }

@@ -216,9 +216,11 @@ impl BalancerBuilder {
     }
 
     /// Enables HTTP/2 keepalive pings at the given interval. Disabled by default.
+    ///
     /// Pings are only sent while requests are in flight. If a ping goes unanswered for 20 seconds,
     /// the connection is closed. Enable pings if a proxy closes connections that carry no data.
     /// Dead hosts and hung processes are detected even without pings.
+    ///
     /// By default, gRPC servers in C++, Python, Go and Java close the connection with
     /// `too_many_pings` if pinged more often than every 5 minutes.
     pub fn keepalive_time(mut self, interval: Duration) -> Self {
@@ -373,8 +375,8 @@ impl BalancerBuilder {
     async fn first_view(&self, channel: &ServiceChannel) -> Result<ViewState, Error> {
         let mut view_state = channel.subscription().view_state();
         let is_known = |state: &ViewState| !matches!(state, ViewState::Unknown);
-        let known = view_state.wait_for(is_known);
-        if timeout(SLOW_CONNECT_THRESHOLD, known).await.is_err() {
+        let first_view = view_state.wait_for(is_known);
+        if timeout(SLOW_CONNECT_THRESHOLD, first_view).await.is_err() {
             tracing::warn!(
                 service = self.service,
                 replicas = self.endpoints(),
@@ -382,8 +384,8 @@ impl BalancerBuilder {
             );
         }
 
-        let known = view_state.wait_for(is_known).await;
-        known.map(|state| state.clone()).map_err(|_| Error::Closed)
+        let result = view_state.wait_for(is_known).await;
+        result.map(|state| state.clone()).map_err(|_| Error::Closed)
     }
 
     /// Loads the cached view immediately, without waiting for the registry.

@@ -73,6 +73,7 @@ pub struct PickInfo {
 const TRANSPARENT_RETRIES_MAX: usize = 16;
 
 /// Range of the random delay before the second and later retries, in milliseconds.
+///
 /// The first retry is immediate because it goes to a different endpoint. Later retries wait,
 /// because failures on two endpoints suggest a wider problem.
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
@@ -118,7 +119,7 @@ pub(crate) struct Call {
     /// The number of attempts that an endpoint may have processed.
     attempt_count: usize,
     /// The number of attempts that no endpoint has processed. See [`TRANSPARENT_RETRIES_MAX`].
-    not_sent: usize,
+    unsent_count: usize,
     /// When the next retry or hedge is due.
     next_attempt_at: Option<Instant>,
     /// Whether the next attempt is a transparent retry, which bypasses the retry budget.
@@ -168,7 +169,7 @@ pub(crate) fn call(
         attempts: Attempts::default(),
         tried: Vec::new(),
         attempt_count: 0,
-        not_sent: 0,
+        unsent_count: 0,
         next_attempt_at: None,
         is_transparent: false,
         last_failure: None,
@@ -298,6 +299,7 @@ impl Call {
     }
 
     /// Returns `true` if the request may be sent again.
+    ///
     /// A request with a safe method such as GET may be retried if it got no response (RFC 9110,
     /// section 9.2.2). Unless marked idempotent, such a request gets fewer retries, because the
     /// request itself may have crashed the instance.
@@ -362,15 +364,21 @@ impl Call {
             }
         }
 
-        if failure.outcome != Outcome::NotSent {
-            return self.schedule_retry(endpoint);
+        if failure.outcome == Outcome::NotSent {
+            self.schedule_transparent_retry(endpoint);
+        } else {
+            self.schedule_retry(endpoint);
         }
+    }
 
-        // The endpoint never processed the request, so this doesn't use up an attempt.
+    /// Schedules a retry that doesn't use up an attempt, because `endpoint` never processed the
+    /// request.
+    fn schedule_transparent_retry(&mut self, endpoint: Arc<Endpoint>) {
         self.tried.push(endpoint);
         self.attempt_count -= 1;
-        self.not_sent += 1;
-        self.is_transparent = self.body.is_available() && self.not_sent <= TRANSPARENT_RETRIES_MAX;
+        self.unsent_count += 1;
+        self.is_transparent =
+            self.body.is_available() && self.unsent_count <= TRANSPARENT_RETRIES_MAX;
         self.next_attempt_at = self.is_transparent.then(Instant::now);
     }
 
@@ -389,9 +397,9 @@ impl Call {
     async fn start_next_attempt(&mut self) {
         self.next_attempt_at = None;
 
-        let waiting: Vec<_> = self.attempts.endpoints().cloned().collect();
-        let is_hedge = !waiting.is_empty();
-        self.tried.extend(waiting.iter().cloned());
+        let pending_endpoints: Vec<_> = self.attempts.endpoints().cloned().collect();
+        let is_hedge = !pending_endpoints.is_empty();
+        self.tried.extend(pending_endpoints.iter().cloned());
 
         let group = self.tried.last().map(|last| Arc::clone(&last.group));
         let choice = group.clone().map(|group| GroupChoice::Retry {
@@ -399,7 +407,7 @@ impl Call {
             failed_twice: self.attempt_count >= 2,
         });
         let picked = if is_hedge {
-            self.pick_hedge(choice, &waiting)
+            self.pick_hedge(choice, &pending_endpoints)
         } else {
             self.pick_retry(choice).await
         };
@@ -412,10 +420,13 @@ impl Call {
         };
 
         if !self.try_withdraw_budget(is_hedge) {
-            return in_flight.end(Outcome::NotSent);
+            in_flight.end(Outcome::NotSent);
+            return;
         }
 
-        if let Some(group) = group.filter(|group| *group != in_flight.endpoint().group) {
+        if let Some(group) = group
+            && group != in_flight.endpoint().group
+        {
             self.channel.metrics().record_cross_group_retry(&group);
         }
         self.start(in_flight);
@@ -442,13 +453,16 @@ impl Call {
     fn pick_hedge(
         &self,
         choice: Option<GroupChoice>,
-        waiting: &[Arc<Endpoint>],
+        pending_endpoints: &[Arc<Endpoint>],
     ) -> Option<InFlight> {
         let picked = self
             .channel
             .pick_now(choice, &self.tried, Some(&self.head), &self.affinity);
         let in_flight = picked.ok()?;
-        if waiting.iter().any(|endpoint| in_flight.is_at(endpoint)) {
+        if pending_endpoints
+            .iter()
+            .any(|endpoint| in_flight.was_sent_to(endpoint))
+        {
             in_flight.end(Outcome::NotSent);
             return None;
         }
@@ -460,11 +474,14 @@ impl Call {
     fn try_withdraw_budget(&self, is_hedge: bool) -> bool {
         let metrics = self.channel.metrics();
         let is_allowed = self.is_transparent || self.options.retry.withdraw();
-        let counter = match (is_allowed, self.is_transparent, is_hedge) {
-            (false, ..) => &metrics.throttled,
-            (true, true, _) => &metrics.not_sent,
-            (true, false, true) => &metrics.hedged,
-            (true, false, false) => &metrics.failed,
+        let counter = if !is_allowed {
+            &metrics.throttled
+        } else if self.is_transparent {
+            &metrics.not_sent
+        } else if is_hedge {
+            &metrics.hedged
+        } else {
+            &metrics.failed
         };
         counter.increment(1);
         is_allowed

@@ -146,6 +146,7 @@ impl Client {
 
     /// Reports when the certificate served by an instance expires, once that certificate is due for
     /// renewal.
+    ///
     /// The registry raises an alarm until you report `None`. `trimtab run` uses this because the
     /// child process might keep serving an old certificate after the files are renewed.
     #[doc(hidden)]
@@ -211,6 +212,7 @@ impl ClientBuilder {
     }
 
     /// Enables per-instance request metrics.
+    ///
     /// Disabled by default, because the metrics recorder keeps an instance's time series even after
     /// the instance is removed.
     pub fn instance_metrics(mut self, enabled: bool) -> Self {

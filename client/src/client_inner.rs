@@ -43,7 +43,7 @@ pub(crate) struct ClientInner {
     cache: Option<Arc<Cache>>,
     stop: CancellationToken,
     /// Cancels `stop` once the client and all of its channels are dropped.
-    streams: Arc<DropGuard>,
+    stop_guard: Arc<DropGuard>,
 }
 
 /// Weak references, so that a channel closes along with its last balancer.
@@ -111,7 +111,7 @@ impl ClientInner {
             channels: Mutex::default(),
             cache,
             stop: stop.clone(),
-            streams: Arc::new(stop.drop_guard()),
+            stop_guard: Arc::new(stop.drop_guard()),
         }
     }
 
@@ -173,7 +173,7 @@ impl ClientInner {
             subscription,
             ConnectionContext::new(protocol, tls, self.runtime.clone()),
             Arc::clone(&self.caller),
-            Arc::clone(&self.streams),
+            Arc::clone(&self.stop_guard),
         ));
         channels.insert(key, Arc::downgrade(&channel));
         Ok(channel)

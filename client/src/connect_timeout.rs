@@ -1,4 +1,5 @@
 //! An adaptive connect timeout that grows while attempts keep timing out.
+//!
 //! The timeout starts short so that dead peers are skipped quickly. As in gRPC's connection
 //! backoff, it then grows so that a slow handshake can eventually complete.
 

@@ -85,7 +85,7 @@ impl InFlight {
     }
 
     /// Returns `true` if this attempt went to `other`, which may come from a different view.
-    pub(crate) fn is_at(&self, other: &Endpoint) -> bool {
+    pub(crate) fn was_sent_to(&self, other: &Endpoint) -> bool {
         Arc::ptr_eq(&self.endpoint.connection, &other.connection)
     }
 
@@ -122,7 +122,9 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         let endpoint = &self.endpoint;
-        if endpoint.record_request_end(&self.call, self.outcome, Instant::now()) {
+        let has_reached_failure_limit =
+            endpoint.record_request_end(&self.call, self.outcome, Instant::now());
+        if has_reached_failure_limit {
             endpoint.connection.request_outlier_check();
         }
     }

@@ -77,7 +77,7 @@ pub enum Error {
     /// The service had no instance available to handle the request.
     #[error(
         "no instance of {service}{} {}",
-        for_rule(rule),
+        rule_suffix(rule),
         no_instance_reason(*known, *not_ready, *without_free_stream, last_error)
     )]
     NoInstance {
@@ -149,7 +149,7 @@ pub enum Error {
     Other(Box<Status>),
 }
 
-fn for_rule(rule: &Option<String>) -> String {
+fn rule_suffix(rule: &Option<String>) -> String {
     match rule {
         Some(rule) => format!(" for the rule `{rule}`"),
         None => String::new(),

@@ -40,10 +40,13 @@ impl LocalRelease {
     pub(crate) fn record_instance_start(&self, service: &str, group: &str) {
         let release = format!("{service}/{group}");
         let mut instance_releases = self.instance_releases.lock();
-        if self.is_fixed
-            || instance_releases.len() > 1
-            || !instance_releases.insert(release.clone())
-        {
+        let is_ambiguous = instance_releases.len() > 1;
+        if self.is_fixed || is_ambiguous {
+            return;
+        }
+
+        let is_new = instance_releases.insert(release.clone());
+        if !is_new {
             return;
         }
 

@@ -48,7 +48,7 @@ const PICKER_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) struct ServiceChannel {
     shared: Arc<Shared>,
     subscription: Arc<Subscription>,
-    /// Cancelled when the worker's task is dropped, for example along with its runtime.
+    /// Canceled when the worker's task is dropped, for example along with its runtime.
     stopped: CancellationToken,
     _stop: DropGuard,
     /// Keeps the watch and the load reports running.
@@ -239,7 +239,7 @@ impl ServiceChannel {
         };
 
         let mut version = self.shared.version.subscribe();
-        let picked = async {
+        let wait_for_endpoint = async {
             loop {
                 version.borrow_and_update();
                 // Subscribe before picking, so that we can't miss a stream being freed between a
@@ -262,8 +262,10 @@ impl ServiceChannel {
         };
 
         let picked = match self.wait_deadline(wait_for_ready, deadline) {
-            Some(deadline) => timeout_at(deadline, picked).await.unwrap_or_default(),
-            None => picked.await,
+            Some(deadline) => timeout_at(deadline, wait_for_endpoint)
+                .await
+                .unwrap_or_default(),
+            None => wait_for_endpoint.await,
         };
 
         self.check_running()?;
@@ -297,7 +299,7 @@ impl ServiceChannel {
             ViewState::Absent { .. } => {
                 "the service is not registered, or has never had a ready instance"
             }
-            _ => return error,
+            ViewState::Present { .. } => return error,
         };
         // If a TLS failure blocked the first view, report that as the root cause.
         if self.revision() == 0
@@ -395,7 +397,7 @@ impl Shared {
             without_free_stream: stats.filter(is_full).count(),
             last_error: last_error
                 .as_ref()
-                .map(|(address, error)| format!("{address}: {error}")),
+                .map(|failure| format!("{}: {}", failure.address, failure.error)),
             rule: rule.map(str::to_owned),
         }
     }
@@ -425,8 +427,8 @@ impl Worker {
             let started = Instant::now();
             match event {
                 Event::View => {
-                    let newest = view_state.borrow_and_update().clone();
-                    self.apply(newest).await;
+                    let state = view_state.borrow_and_update().clone();
+                    self.apply(state).await;
                 }
                 Event::Connections => {
                     self.tick();
@@ -450,8 +452,8 @@ impl Worker {
     }
 
     /// Switches to a new view, then marks it as applied so that it can be acked.
-    async fn apply(&mut self, newest: ViewState) {
-        let Some(view) = newest.view() else {
+    async fn apply(&mut self, view_state: ViewState) {
+        let Some(view) = view_state.view() else {
             return;
         };
 
@@ -459,7 +461,7 @@ impl Worker {
         let open = |address: &Arc<str>, tls_identity: Option<&Arc<str>>| {
             Subchannel::open(address, tls_identity, Arc::clone(context))
         };
-        let source = newest.source();
+        let source = view_state.source();
         let cluster = match source {
             Source::Registry { cluster } => Some(cluster),
             Source::Disk { .. } | Source::Static => None,
@@ -472,13 +474,13 @@ impl Worker {
 
         // An ack promises that no new request will use the old picker. Before acking, wait for
         // requests to drop their references to that picker.
-        let replaced = self.swap_picker();
+        let old_picker = self.swap_picker();
         let since = Instant::now();
-        while Arc::strong_count(&replaced) > 1 && since.elapsed() < PICKER_RELEASE_TIMEOUT {
+        while Arc::strong_count(&old_picker) > 1 && since.elapsed() < PICKER_RELEASE_TIMEOUT {
             sleep(Duration::from_millis(1)).await;
         }
         self.subscription
-            .mark_view_applied(newest.revision(), source);
+            .mark_view_applied(view_state.revision(), source);
     }
 
     /// Runs periodic maintenance and rebuilds the picker if anything changed.
@@ -501,9 +503,9 @@ impl Worker {
     /// Publishes a new picker, wakes waiting requests and returns the previous picker.
     fn swap_picker(&mut self) -> Arc<Picker<Arc<Endpoint>>> {
         let picker = self.endpoint_set.picker(Instant::now(), &mut rand::rng());
-        let replaced = self.shared.picker.swap(Arc::new(picker));
+        let old_picker = self.shared.picker.swap(Arc::new(picker));
         self.shared.version.send_modify(|version| *version += 1);
-        replaced
+        old_picker
     }
 }
 

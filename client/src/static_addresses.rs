@@ -15,6 +15,11 @@ use crate::tls::{self, Credentials};
 
 const GROUP: &str = "static";
 
+/// 100% of traffic, in basis points.
+const TOTAL_BASIS_POINTS: u32 = 10_000;
+
+const DEFAULT_CAPACITY: u32 = 100;
+
 pub(crate) struct StaticAddresses {
     views: BTreeMap<String, ViewState>,
     /// Subscriptions to the pinned services. They aren't attached to a watch stream, so their
@@ -101,7 +106,7 @@ fn build_view(
 
     let weight = wire::GroupWeight {
         group: GROUP.to_owned(),
-        basis_points: 10_000,
+        basis_points: TOTAL_BASIS_POINTS,
     };
     let update = trimtab_proto::view::encode(wire::View {
         service: service.to_owned(),
@@ -150,7 +155,7 @@ fn build_instance(
         id: text.to_owned(),
         group: GROUP.to_owned(),
         address: address.to_owned(),
-        capacity: 100,
+        capacity: DEFAULT_CAPACITY,
         status: wire::InstanceStatus::Ready.into(),
         tls_identity: identity.unwrap_or_default(),
         ..wire::Instance::default()

@@ -95,12 +95,12 @@ pub(super) fn derive(mut builder: Builder, descriptors: &FileDescriptorSet) -> B
         }
 
         let path = |name: &str| format!(".{package}.{name}");
-        for (name, attribute) in attributes.types {
-            builder = builder.type_attribute(path(&name), format!("#[serde({attribute})]"));
+        for Attribute { name, arguments } in attributes.types {
+            builder = builder.type_attribute(path(&name), format!("#[serde({arguments})]"));
         }
-        for (name, attribute) in attributes.fields {
-            if !attribute.is_empty() {
-                builder = builder.field_attribute(path(&name), format!("#[serde({attribute})]"));
+        for Attribute { name, arguments } in attributes.fields {
+            if !arguments.is_empty() {
+                builder = builder.field_attribute(path(&name), format!("#[serde({arguments})]"));
             }
             fields.push(name);
         }
@@ -113,11 +113,28 @@ pub(super) fn derive(mut builder: Builder, descriptors: &FileDescriptorSet) -> B
     builder
 }
 
-/// Pairs of package-relative names and their `#[serde(...)]` arguments.
+/// The serde attributes for one package.
 #[derive(Default)]
 struct Attributes {
-    types: Vec<(String, String)>,
-    fields: Vec<(String, String)>,
+    types: Vec<Attribute>,
+    fields: Vec<Attribute>,
+}
+
+#[derive(PartialEq)]
+struct Attribute {
+    /// The type or field's name, relative to its package.
+    name: String,
+    /// The contents of `#[serde(...)]`, which may be empty.
+    arguments: String,
+}
+
+impl Attribute {
+    fn new(name: &str, arguments: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            arguments: arguments.to_owned(),
+        }
+    }
 }
 
 impl Attributes {
@@ -143,7 +160,7 @@ impl Attributes {
                 Some(index) => {
                     let oneof = message.oneof_decl[index as usize].name();
                     let path = format!("{name}.{oneof}");
-                    let case = (path.clone(), r#"rename_all = "snake_case""#.to_owned());
+                    let case = Attribute::new(&path, r#"rename_all = "snake_case""#);
                     if !self.types.contains(&case) {
                         self.types.push(case);
                     }
@@ -153,11 +170,12 @@ impl Attributes {
             };
             if DESERIALIZABLE.contains(&name) {
                 self.fields
-                    .push((path.clone(), deserialize_attribute(field)));
+                    .push(Attribute::new(&path, &deserialize_attribute(field)));
             }
-            let attribute = attribute(&path, field);
-            self.fields.push((path, attribute));
+            self.fields
+                .push(Attribute::new(&path, &attribute(&path, field)));
         }
+
         let scope = format!("{name}.");
         self.add_scope(&scope, &message.nested_type, &message.enum_type);
     }
@@ -168,18 +186,21 @@ impl Attributes {
         } else {
             r#"rename_all = "snake_case""#
         };
-        self.types.push((name.to_owned(), case.to_owned()));
+        self.types.push(Attribute::new(name, case));
+
         // Unknown numbers decode as the first value, so that value must be a placeholder.
         let first = enumeration.value[0].name();
         assert!(
             first.ends_with("_UNSPECIFIED"),
             "the first value of {name} must end in _UNSPECIFIED, found {first}"
         );
+
         let mut unknown = r#"rename = "unknown""#.to_owned();
         if DESERIALIZABLE.contains(&name) {
             unknown += ", skip_deserializing";
         }
-        self.fields.push((format!("{name}.{first}"), unknown));
+        self.fields
+            .push(Attribute::new(&format!("{name}.{first}"), &unknown));
     }
 }
 
@@ -194,30 +215,39 @@ pub(super) fn attribute(path: &str, field: &FieldDescriptorProto) -> String {
 
 /// Returns the serde arguments implied by a field's type and name, which may be empty.
 fn default_attribute(field: &FieldDescriptorProto) -> String {
-    let with = |function: &str| format!(r#"serialize_with = "crate::json::{function}""#);
+    let serialize_with = |function: &str| format!(r#"serialize_with = "crate::json::{function}""#);
     let name = field.name();
     let last_word = name.rsplit('_').next().unwrap_or(name);
+
     match (field.r#type(), field.type_name(), last_word) {
-        (Type::Enum, enumeration, _) => with(&format!("name::<{}, _, _>", rust_path(enumeration))),
-        (_, ".google.protobuf.Duration", _) => {
-            format!(r#"rename = "{name}_ms", {}"#, with("milliseconds"))
+        (Type::Enum, enumeration, _) => {
+            serialize_with(&format!("name::<{}, _, _>", rust_path(enumeration)))
         }
-        (_, ".google.protobuf.Timestamp", _) => with("timestamp"),
-        (_, ".trimtab.v1.GroupWeight", _) => with("weights"),
-        (Type::Uint64, _, "at") => with("unix_seconds"),
+        (_, ".google.protobuf.Duration", _) => {
+            format!(
+                r#"rename = "{name}_ms", {}"#,
+                serialize_with("milliseconds")
+            )
+        }
+        (_, ".google.protobuf.Timestamp", _) => serialize_with("timestamp"),
+        (_, ".trimtab.v1.GroupWeight", _) => serialize_with("weights"),
+        (Type::Uint64, _, "at") => serialize_with("unix_seconds"),
         (Type::String, _, "identity") => NULL_IF_EMPTY.to_owned(),
-        (Type::Fixed64, ..) => with("hexadecimal"),
-        (Type::Bytes, ..) => with("bytes"),
+        (Type::Fixed64, ..) => serialize_with("hexadecimal"),
+        (Type::Bytes, ..) => serialize_with("bytes"),
         _ => String::new(),
     }
 }
 
 /// Returns the deserialization counterpart of [`default_attribute`], which may be empty.
 fn deserialize_attribute(field: &FieldDescriptorProto) -> String {
-    let with = |function: &str| format!(r#"deserialize_with = "crate::json::{function}""#);
+    let deserialize_with =
+        |function: &str| format!(r#"deserialize_with = "crate::json::{function}""#);
     match (field.r#type(), field.type_name()) {
-        (Type::Enum, enumeration) => with(&format!("from_name::<{}, _>", rust_path(enumeration))),
-        (_, ".google.protobuf.Duration") => with("from_milliseconds"),
+        (Type::Enum, enumeration) => {
+            deserialize_with(&format!("from_name::<{}, _>", rust_path(enumeration)))
+        }
+        (_, ".google.protobuf.Duration") => deserialize_with("from_milliseconds"),
         _ => String::new(),
     }
 }

@@ -25,9 +25,16 @@ const ONEOF_DECL_TAG: i32 = 8;
 /// A `.proto` file's leading comments, keyed by descriptor path.
 struct Comments(HashMap<Vec<i32>, String>);
 
+/// A field whose `inner` message is serialized as part of the `outer` message.
+struct FlattenedField {
+    outer: String,
+    inner: String,
+}
+
 pub(crate) fn generate() -> Value {
     let source = crate::read("server/src/api/http/openapi.toml");
     let source: Value = toml::from_str(&source).expect("failed to parse openapi.toml");
+
     let mut paths = json!({});
     for definition in source["operation"].as_array().expect("operations") {
         let route = definition["route"]
@@ -38,10 +45,12 @@ pub(crate) fn generate() -> Value {
             .expect("route should be `METHOD PATH`");
         paths[path][method.to_lowercase()] = build_operation(path, definition, &source);
     }
+
     let mut all_schemas = message_schemas();
     all_schemas.extend(to_object(&source["schemas"]));
     let mut used_schemas = Map::new();
     add_referenced(&paths, &all_schemas, &mut used_schemas);
+
     json!({
         "openapi": "3.1.0",
         "info": source["info"],
@@ -50,9 +59,9 @@ pub(crate) fn generate() -> Value {
     })
 }
 
-fn build_operation(path: &str, source: &Value, common: &Value) -> Value {
+fn build_operation(path: &str, definition: &Value, common: &Value) -> Value {
     let content = |media_type: &str, schema: Value| json!({media_type: {"schema": schema}});
-    let response = match source["response"]
+    let response = match definition["response"]
         .as_str()
         .expect("operation should have a response")
     {
@@ -60,37 +69,46 @@ fn build_operation(path: &str, source: &Value, common: &Value) -> Value {
         message => content("application/json", schema_ref(message)),
     };
     let error = content("application/json", schema_ref("Error"));
-    let in_path = to_object(&common["path"]).into_iter();
-    let in_path = in_path.filter(|(name, _)| path.contains(&format!("{{{name}}}")));
-    let in_path = in_path.map(
-        |(name, schema)| json!({"name": name, "in": "path", "required": true, "schema": schema}),
-    );
-    let in_query = to_object(&source["query"]).into_iter();
-    let in_query =
-        in_query.map(|(name, schema)| json!({"name": name, "in": "query", "schema": schema}));
+
     let mut operation = json!({
-        "operationId": source["id"],
-        "summary": source["summary"],
-        "description": source["description"].as_str().unwrap_or_default(),
-        "parameters": in_path.chain(in_query).collect::<Vec<_>>(),
+        "operationId": definition["id"],
+        "summary": definition["summary"],
+        "description": definition["description"].as_str().unwrap_or_default(),
+        "parameters": build_parameters(path, definition, common),
         "responses": {
             "200": {"description": "Success", "content": response},
             "default": {"description": "Error", "content": error},
         },
     });
-    if source["body"].is_object() {
+
+    if definition["body"].is_object() {
         let mut properties = to_object(&common["options"]);
-        properties.extend(to_object(&source["body"]));
+        properties.extend(to_object(&definition["body"]));
         let schema = json!({
             "type": "object",
             "properties": properties,
-            "required": source["required"].as_array().cloned().unwrap_or_default(),
+            "required": definition["required"].as_array().cloned().unwrap_or_default(),
             "additionalProperties": false,
         });
         let content = content("application/json", schema);
         operation["requestBody"] = json!({"required": true, "content": content});
     }
     operation
+}
+
+/// Returns an operation's path parameters, followed by its query parameters.
+fn build_parameters(path: &str, definition: &Value, common: &Value) -> Vec<Value> {
+    let mut parameters = Vec::new();
+    for (name, schema) in to_object(&common["path"]) {
+        if path.contains(&format!("{{{name}}}")) {
+            parameters
+                .push(json!({"name": name, "in": "path", "required": true, "schema": schema}));
+        }
+    }
+    for (name, schema) in to_object(&definition["query"]) {
+        parameters.push(json!({"name": name, "in": "query", "schema": schema}));
+    }
+    parameters
 }
 
 /// Adds every schema that `value` references, directly or transitively, to `used_schemas`.
@@ -127,6 +145,7 @@ fn message_schemas() -> Map<String, Value> {
             .iter()
             .any(|(name, _)| file.package() == *name)
     });
+
     let mut schemas = Map::new();
     let mut flattened = Vec::new();
     for file in public {
@@ -140,7 +159,8 @@ fn message_schemas() -> Map<String, Value> {
             schemas.insert(enumeration.name().to_owned(), schema);
         }
     }
-    for (outer, inner) in flattened {
+
+    for FlattenedField { outer, inner } in flattened {
         let mut properties = to_object(&schemas[&inner]["properties"]);
         properties.extend(to_object(&schemas[&outer]["properties"]));
         schemas[&outer]["required"] = json!(Vec::from_iter(properties.keys()));
@@ -149,36 +169,39 @@ fn message_schemas() -> Map<String, Value> {
     schemas
 }
 
-/// Returns a message's schema. Flattened fields are left out, and recorded in `flattened` as
-/// (outer, inner) message names to be merged later.
+/// Returns a message's schema. Flattened fields are left out, and recorded in `flattened` to be
+/// merged later.
 fn message_schema(
     message: &DescriptorProto,
     comments: &Comments,
     index: i32,
-    flattened: &mut Vec<(String, String)>,
+    flattened: &mut Vec<FlattenedField>,
 ) -> Value {
     let mut properties = Map::new();
     let mut oneofs: BTreeMap<i32, Map<String, Value>> = BTreeMap::new();
-    for (number, field) in (0..).zip(&message.field) {
+    for (field_index, field) in (0..).zip(&message.field) {
         let attribute = json::attribute(&format!("{}.{}", message.name(), field.name()), field);
         match attribute.as_str() {
             "skip" => continue,
             "flatten" => {
-                flattened.push((message.name().to_owned(), type_name(field).to_owned()));
+                flattened.push(FlattenedField {
+                    outer: message.name().to_owned(),
+                    inner: type_name(field).to_owned(),
+                });
                 continue;
             }
             _ => {}
         }
-        let renamed = attribute.strip_prefix("rename = \"");
-        let name = renamed.and_then(|rest| rest.split('"').next());
-        let name = name.unwrap_or(field.name()).to_owned();
+
+        let name = renamed_to(&attribute).unwrap_or(field.name()).to_owned();
         let schema = field_schema(message, field, &attribute);
-        let schema = comments.describe(&[MESSAGE_TYPE_TAG, index, FIELD_TAG, number], schema);
+        let schema = comments.describe(&[MESSAGE_TYPE_TAG, index, FIELD_TAG, field_index], schema);
         match field.oneof_index.filter(|_| !field.proto3_optional()) {
             Some(oneof) => oneofs.entry(oneof).or_default().insert(name, schema),
             None => properties.insert(name, schema),
         };
     }
+
     for (oneof, fields) in oneofs {
         let schema = json!({"type": ["object", "null"], "properties": fields, "maxProperties": 1});
         let name = message.oneof_decl[oneof as usize].name().to_owned();
@@ -187,20 +210,28 @@ fn message_schema(
             comments.describe(&[MESSAGE_TYPE_TAG, index, ONEOF_DECL_TAG, oneof], schema),
         );
     }
+
     let required = Vec::from_iter(properties.keys());
     let schema = json!({"type": "object", "required": required, "properties": properties});
     comments.describe(&[MESSAGE_TYPE_TAG, index], schema)
+}
+
+/// Returns the new name if a serde attribute starts with `rename = "NAME"`.
+fn renamed_to(attribute: &str) -> Option<&str> {
+    attribute.strip_prefix("rename = \"")?.split('"').next()
 }
 
 /// Returns a field's schema, taking into account the serializer named in its serde `attribute`.
 fn field_schema(message: &DescriptorProto, field: &FieldDescriptorProto, attribute: &str) -> Value {
     let uses = |function: &str| attribute.contains(&format!("::{function}"));
     let map_of = |values: Value| json!({"type": "object", "additionalProperties": values});
+
     // Protobuf represents a map as a nested entry message, whose second field is the value.
     let mut entries = message.nested_type.iter();
     if let Some(entry) = entries.find(|entry| entry.name() == type_name(field)) {
         return map_of(field_schema(entry, &entry.field[1], ""));
     }
+
     let schema = match field.r#type() {
         _ if uses("weights") => return map_of(json!({"type": "integer"})),
         _ if uses("timestamp") || uses("unix_seconds") => {
@@ -214,14 +245,15 @@ fn field_schema(message: &DescriptorProto, field: &FieldDescriptorProto, attribu
         Type::Double | Type::Float => json!({"type": "number"}),
         _ => json!({"type": "integer"}),
     };
+
     let is_optional =
         field.proto3_optional() || (field.r#type() == Type::Message && field.oneof_index.is_none());
+    let is_nullable = (is_optional && !uses("milliseconds_or_zero"))
+        || uses("null_if_empty")
+        || uses("unix_seconds");
     if field.label() == Label::Repeated {
         json!({"type": "array", "items": schema})
-    } else if (is_optional && !uses("milliseconds_or_zero"))
-        || uses("null_if_empty")
-        || uses("unix_seconds")
-    {
+    } else if is_nullable {
         json!({"anyOf": [schema, {"type": "null"}]})
     } else {
         schema

@@ -34,9 +34,10 @@ use trimtab_proto::v1::Rollout;
 use crate::apiserver::events::{Event, REFRESH_INTERVAL};
 use crate::apiserver::{self, WATCH_TIMEOUT_SECONDS, describe};
 use crate::argo::action::Action;
+use crate::argo::execute::ActionOutcome;
 use crate::argo::object::{ArgoRollout, resource};
 use crate::argo::rejections::{Attempt, Rejections};
-use crate::argo::releases::Releases;
+use crate::argo::releases::{Releases, Unmanaged};
 use crate::argo::rules::Decision;
 use crate::argo::service_state::ServiceState;
 use crate::inventory::Sets;
@@ -58,8 +59,13 @@ pub(crate) struct Controller {
     pub(crate) is_active: watch::Receiver<bool>,
     /// Each Event's last message and write time, keyed by Rollout UID and Event key. Losing this
     /// cache in a restart only causes redundant writes.
-    pub(crate) written_events: Mutex<HashMap<String, (String, Instant)>>,
+    pub(crate) written_events: Mutex<HashMap<String, WrittenEvent>>,
     pub(crate) rejections: Mutex<Rejections>,
+}
+
+pub(crate) struct WrittenEvent {
+    message: String,
+    at: Instant,
 }
 
 impl Controller {
@@ -94,8 +100,9 @@ impl Controller {
         };
         let releases = match releases {
             Ok(releases) => releases,
-            Err(event) => {
-                self.record_events(argo, event.into_iter().collect()).await;
+            Err(Unmanaged { warning }) => {
+                self.record_events(argo, warning.into_iter().collect())
+                    .await;
                 return BUSY_INTERVAL;
             }
         };
@@ -141,8 +148,8 @@ impl Controller {
         }
 
         match self.execute(argo, releases, service, action).await {
-            Ok(true) => events::for_completed_action(action, releases, service),
-            Ok(false) => None,
+            Ok(ActionOutcome::Applied) => events::action_completed(action, releases, service),
+            Ok(ActionOutcome::Outdated) => None,
             Err(error) => {
                 self.rejections.lock().record(uid, attempt, Instant::now());
                 let message = format!("Cannot {action} yet: {error}");
@@ -193,9 +200,9 @@ impl Controller {
         };
         if releases.pause.is_some() && service.has_all_traffic(&releases.new.group) {
             let history = self.admin.history(name, None).await.inspect_err(log).ok()?;
-            let changed = history.changes.iter().find(|change| change.after.is_some());
+            let last_change = history.changes.iter().find(|change| change.after.is_some());
             let age =
-                changed.and_then(|change| SystemTime::now().duration_since(change.at()?).ok());
+                last_change.and_then(|change| SystemTime::now().duration_since(change.at()?).ok());
             service.route_age = age.unwrap_or_default();
         }
         Some(service)
@@ -205,7 +212,7 @@ impl Controller {
     async fn record_events(&self, argo: &ArgoRollout, events: Vec<Event>) {
         self.written_events
             .lock()
-            .retain(|_, (_, at)| at.elapsed() < REFRESH_INTERVAL);
+            .retain(|_, event| event.at.elapsed() < REFRESH_INTERVAL);
 
         for event in events {
             let key = format!("{}.{}", argo.uid().unwrap_or_default(), event.key);
@@ -213,7 +220,7 @@ impl Controller {
                 .written_events
                 .lock()
                 .get(&key)
-                .is_some_and(|(message, _)| *message == event.message);
+                .is_some_and(|previous| previous.message == event.message);
             if is_written {
                 continue;
             }
@@ -221,9 +228,13 @@ impl Controller {
             let object = argo.object_ref(&resource());
             match apiserver::events::write(self.client.clone(), object, &event).await {
                 Ok(_) => {
-                    self.written_events
-                        .lock()
-                        .insert(key, (event.message, Instant::now()));
+                    self.written_events.lock().insert(
+                        key,
+                        WrittenEvent {
+                            message: event.message,
+                            at: Instant::now(),
+                        },
+                    );
                 }
                 Err(error) => {
                     tracing::warn!(rollout = %argo.name_any(), "failed to write Event: {}", describe(&error))

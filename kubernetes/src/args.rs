@@ -58,7 +58,7 @@ pub(crate) struct Args {
         env = "TRIMTAB_SOURCE",
         hide_env_values = true,
         value_name = "NAME",
-        value_parser = name
+        value_parser = parse_name
     )]
     pub(crate) source: String,
 
@@ -71,7 +71,7 @@ pub(crate) struct Args {
         required = true,
         value_name = "NAME,...",
         value_delimiter = ',',
-        value_parser = name
+        value_parser = parse_name
     )]
     pub(crate) namespaces: Vec<String>,
 
@@ -114,7 +114,7 @@ pub(crate) struct Args {
     pub(crate) log_format: LogFormat,
 }
 
-fn name(value: &str) -> Result<String, String> {
+fn parse_name(value: &str) -> Result<String, String> {
     if is_name(value) {
         Ok(value.to_owned())
     } else {

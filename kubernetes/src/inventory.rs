@@ -66,9 +66,25 @@ struct Namespace {
     /// Labeled Pods by name.
     pods: BTreeMap<String, PodSummary>,
     services: Vec<Service>,
-    /// The watch error, or an empty string if it's healthy. `None` until the first list succeeds or
-    /// fails.
-    problem: Option<String>,
+    watch: WatchState,
+}
+
+#[derive(Debug, Default, PartialEq)]
+enum WatchState {
+    /// The first Pod list hasn't succeeded or failed yet.
+    #[default]
+    Starting,
+    Healthy,
+    Failed(String),
+}
+
+impl WatchState {
+    fn error(&self) -> Option<&str> {
+        match self {
+            Self::Starting | Self::Healthy => None,
+            Self::Failed(error) => Some(error.as_str()),
+        }
+    }
 }
 
 impl Inventory {
@@ -87,7 +103,7 @@ impl Inventory {
         let Some(Namespace {
             pods,
             services,
-            problem,
+            watch,
         }) = self.namespaces.get_mut(namespace)
         else {
             return;
@@ -105,7 +121,7 @@ impl Inventory {
         match update {
             Update::Listed(summaries) => {
                 *pods = summaries.into_iter().map(to_entry).collect();
-                *problem = Some(String::new());
+                *watch = WatchState::Healthy;
             }
             Update::Changed(summary) => pods.extend([to_entry(*summary)]),
             Update::Deleted(name) => {
@@ -113,7 +129,7 @@ impl Inventory {
             }
             Update::Failed(reason) => {
                 pods.clear();
-                *problem = Some(reason);
+                *watch = WatchState::Failed(reason);
             }
             Update::Services(listed) => *services = listed,
         }
@@ -143,23 +159,22 @@ impl Inventory {
     /// could give the service to the wrong namespace.
     pub(crate) fn problem(&self) -> Option<String> {
         for (name, namespace) in &self.namespaces {
-            if namespace.problem.is_none() {
+            if namespace.watch == WatchState::Starting {
                 return Some(format!(
                     "waiting for the initial Pod list in namespace {name}"
                 ));
             }
         }
 
-        // One readable namespace is enough. A healthy namespace's empty string sorts first, so the
-        // minimum is only nonempty if every namespace has failed.
-        let problems = self
-            .namespaces
-            .values()
-            .flat_map(|namespace| &namespace.problem);
-        problems
+        // One readable namespace is enough.
+        let watches = self.namespaces.values().map(|namespace| &namespace.watch);
+        if watches.clone().any(|watch| *watch == WatchState::Healthy) {
+            return None;
+        }
+        watches
+            .filter_map(WatchState::error)
             .min()
-            .filter(|problem| !problem.is_empty())
-            .cloned()
+            .map(str::to_owned)
     }
 
     pub(crate) fn warnings(&self) -> impl Iterator<Item = (&PodRef, Warning)> {
@@ -189,7 +204,7 @@ impl Inventory {
             return Err(problem);
         }
 
-        let mut running: Vec<_> = self
+        let mut pods: Vec<_> = self
             .namespaces
             .values()
             .flat_map(Namespace::running)
@@ -201,10 +216,10 @@ impl Inventory {
             .collect();
         // A stable sort makes every controller agree on the order of Pods created in the same
         // second.
-        running.sort_by_key(|(_, running)| running.created);
+        pods.sort_by_key(|(_, running)| running.created);
 
         let mut services = BTreeMap::<&str, Vec<Member>>::new();
-        for (pod, running) in running {
+        for (pod, running) in pods {
             // Until the Node has been looked up, tell the registry to keep the instance's existing
             // attributes so that it doesn't lose its zone.
             let zone = running.node.as_deref().map_or(Some(""), &node_zone);
@@ -225,16 +240,18 @@ impl Inventory {
 
         let mut sets = BTreeMap::new();
         for (service, members) in services {
-            let same = self.sets.get(service).filter(|set| set[..] == members[..]);
-            let set = same.cloned().unwrap_or_else(|| members.into());
+            let set: Set = match self.sets.get(service) {
+                Some(previous) if previous[..] == members[..] => Arc::clone(previous),
+                _ => members.into(),
+            };
             sets.insert(service.to_owned(), set);
         }
         self.sets.clone_from(&sets);
 
-        let namespaces = self
-            .namespaces
-            .iter()
-            .map(|(name, namespace)| (name.clone(), namespace.problem.clone().unwrap_or_default()));
+        let namespaces = self.namespaces.iter().map(|(name, namespace)| {
+            let error = namespace.watch.error().unwrap_or_default();
+            (name.clone(), error.to_owned())
+        });
         Ok(Snapshot {
             services: sets,
             namespaces: namespaces.collect(),

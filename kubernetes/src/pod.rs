@@ -27,6 +27,9 @@ const NAME_BYTES_MAX: usize = 253;
 /// How many characters of the Pod's UID to include in its instance ID.
 const UID_CHARACTERS: usize = 8;
 
+/// Container state reasons longer than this aren't reported.
+const REASON_BYTES_MAX: usize = 32;
+
 const ROLLOUT_LABEL: &str = "rollouts-pod-template-hash";
 
 /// Template hash labels set by Rollouts, Deployments, and StatefulSets or DaemonSets, respectively.
@@ -76,7 +79,7 @@ pub(crate) struct RunningPod {
     pub(crate) is_gate_closed: bool,
     health: Health,
     /// The instance, excluding its zone and status because they can change without a Pod update.
-    instance: SourceInstance,
+    source_instance: SourceInstance,
 }
 
 impl fmt::Display for PodRef {
@@ -128,13 +131,11 @@ impl RunningPod {
             .iter()
             .find_map(|label| pod.labels().get(*label))
             .cloned();
-        for (key, value) in [
-            (TEMPLATE_KEY, template),
-            (PROBLEM_KEY, container_error(pod)),
-        ] {
-            if let Some(value) = value {
-                settings.metadata.insert(key.to_owned(), value);
-            }
+        if let Some(template) = template {
+            settings.metadata.insert(TEMPLATE_KEY.to_owned(), template);
+        }
+        if let Some(problem) = container_error(pod) {
+            settings.metadata.insert(PROBLEM_KEY.to_owned(), problem);
         }
 
         let instance = Instance {
@@ -154,7 +155,7 @@ impl RunningPod {
             port_name: settings::port_name(pod, settings.port),
             is_gate_closed: health::has_gate(pod) && !health::is_true(pod, READINESS_GATE),
             health: Health::from_pod(pod),
-            instance: SourceInstance {
+            source_instance: SourceInstance {
                 instance: Some(instance),
                 namespace: reference.namespace.clone(),
                 workload: workload(pod).unwrap_or_else(|| format!("pod/{}", reference.name)),
@@ -168,16 +169,17 @@ impl RunningPod {
 
     /// Uses the template hash as the group if the Pod belongs to a Rollout and has no group label.
     pub(crate) fn group_by_template(&mut self) {
-        if let (Some(hash), Some(instance)) =
-            (self.labels.get(ROLLOUT_LABEL), &mut self.instance.instance)
-            && !self.labels.contains_key(settings::GROUP)
+        if let (Some(hash), Some(instance)) = (
+            self.labels.get(ROLLOUT_LABEL),
+            &mut self.source_instance.instance,
+        ) && !self.labels.contains_key(settings::GROUP)
         {
             instance.group.clone_from(hash);
         }
     }
 
     pub(crate) fn group(&self) -> &str {
-        self.instance
+        self.source_instance
             .instance
             .as_ref()
             .map_or("", |instance| &instance.group)
@@ -186,22 +188,22 @@ impl RunningPod {
     /// Returns the Pod's workload and template hash.
     pub(crate) fn template(&self) -> Option<(&str, &str)> {
         let hash = self
-            .instance
+            .source_instance
             .instance
             .as_ref()?
             .metadata
             .get(TEMPLATE_KEY)?;
-        Some((&self.instance.workload, hash))
+        Some((&self.source_instance.workload, hash))
     }
 
     /// Returns the instance with its zone and current status filled in.
     pub(crate) fn instance(&self, zone: &str, now: Timestamp) -> SourceInstance {
-        let mut complete = self.instance.clone();
-        if let Some(instance) = &mut complete.instance {
+        let mut source_instance = self.source_instance.clone();
+        if let Some(instance) = &mut source_instance.instance {
             instance.zone = zone.to_owned();
             instance.set_status(self.health.at(now));
         }
-        complete
+        source_instance
     }
 }
 
@@ -217,7 +219,7 @@ fn container_error(pod: &Pod) -> Option<String> {
     ];
     let is_notable = |reason: &&str| {
         !ROUTINE_REASONS.contains(reason)
-            && reason.len() <= 32
+            && reason.len() <= REASON_BYTES_MAX
             && reason.bytes().all(|byte| byte.is_ascii_alphanumeric())
     };
 

@@ -152,8 +152,8 @@ impl Registry {
                 last_response_at = now;
                 match stream.session.receive(response, &mut self.route_cache, now) {
                     Ok(outcome) => {
-                        if let Outcome::Active(is_active) = outcome {
-                            self.is_active.send_replace(is_active);
+                        if matches!(outcome, Outcome::Active | Outcome::Standby) {
+                            self.is_active.send_replace(outcome == Outcome::Active);
                         }
                         writes.apply(outcome);
                     }
@@ -218,8 +218,8 @@ impl WriteSenders {
     fn apply(&self, outcome: Outcome) {
         match outcome {
             Outcome::Nothing => {}
-            Outcome::Active(true) => tracing::info!("active: syncing instances to the registry"),
-            Outcome::Active(false) => {
+            Outcome::Active => tracing::info!("active: syncing instances to the registry"),
+            Outcome::Standby => {
                 tracing::info!("standby: waiting for the registry to activate this controller");
                 self.clear();
             }
@@ -229,10 +229,12 @@ impl WriteSenders {
                 rejected,
             } => {
                 tracing::debug!(%service, rejected = rejected.len(), "committed");
-                let warn = |(pod, reason)| {
-                    let message = format!("Not registered: {reason}");
-                    let reason = "RegistrationRejected";
-                    Write::Warn(pod, Warning { reason, message })
+                let warn = |(pod, cause)| {
+                    let warning = Warning {
+                        reason: "RegistrationRejected",
+                        message: format!("Not registered: {cause}"),
+                    };
+                    Write::Warn(pod, warning)
                 };
                 replace_writes(
                     &self.gates,

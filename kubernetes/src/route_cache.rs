@@ -13,14 +13,20 @@ const REPORT_WINDOW: Duration = Duration::from_secs(600);
 /// The last known route for each service.
 #[derive(Debug, Default)]
 pub(crate) struct RouteCache {
-    /// The current cluster's ID and when it was first seen.
-    cluster: Option<(u64, Instant)>,
+    /// The cluster that the controller last connected to.
+    cluster: Option<Cluster>,
     /// Routes from the current cluster, by service.
-    current: HashMap<String, CachedRoute>,
+    current_routes: HashMap<String, CachedRoute>,
     /// Routes from earlier clusters that haven't been reported to the current cluster yet. The
     /// current cluster may send a route that it guessed or restored from a backup, and that route
     /// must not overwrite these.
     unreported_routes: HashMap<String, CachedRoute>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Cluster {
+    id: u64,
+    first_seen_at: Instant,
 }
 
 #[derive(Debug)]
@@ -32,13 +38,16 @@ struct CachedRoute {
 impl RouteCache {
     /// Records the connected cluster's ID. If it changed, the cached routes become due for
     /// reporting.
-    pub(crate) fn set_cluster(&mut self, cluster: u64, now: Instant) {
+    pub(crate) fn set_cluster(&mut self, id: u64, now: Instant) {
         if !self.is_reporting(now) {
             self.unreported_routes.clear();
         }
-        if self.cluster.is_none_or(|(current, _)| current != cluster) {
-            self.unreported_routes.extend(self.current.drain());
-            self.cluster = Some((cluster, now));
+        if self.cluster.is_none_or(|cluster| cluster.id != id) {
+            self.unreported_routes.extend(self.current_routes.drain());
+            self.cluster = Some(Cluster {
+                id,
+                first_seen_at: now,
+            });
         }
     }
 
@@ -47,7 +56,7 @@ impl RouteCache {
         let service = route.service.clone();
         tracing::debug!(%service, revision = route.revision, "stored the route");
         self.set_cluster(route.cluster_id, received_at);
-        self.current.insert(
+        self.current_routes.insert(
             service,
             CachedRoute {
                 message,
@@ -74,13 +83,13 @@ impl RouteCache {
     /// replacement.
     pub(crate) fn mark_reported(&mut self, service: &str) {
         if let Some((service, cached)) = self.unreported_routes.remove_entry(service) {
-            self.current.entry(service).or_insert(cached);
+            self.current_routes.entry(service).or_insert(cached);
         }
     }
 
     fn is_reporting(&self, now: Instant) -> bool {
-        let since = self.cluster.map(|(_, since)| since);
-        since.is_some_and(|since| now - since < REPORT_WINDOW)
+        self.cluster
+            .is_some_and(|cluster| now - cluster.first_seen_at < REPORT_WINDOW)
     }
 }
 

@@ -40,8 +40,8 @@ pub(crate) struct Session {
     state: SyncState,
     /// Requests awaiting a response, oldest first.
     in_flight: VecDeque<InFlight>,
-    /// The last heartbeat, and when it was sent.
-    heartbeat: Option<(SyncHeartbeat, Instant)>,
+    /// The last heartbeat sent.
+    heartbeat: Option<Sent<SyncHeartbeat>>,
     /// The last set sent for each service since the stream became active.
     sets: HashMap<String, Sent<Set>>,
     /// The last list of service names sent since the stream became active.
@@ -68,8 +68,10 @@ enum InFlight {
 #[derive(Debug, PartialEq)]
 pub(crate) enum Outcome {
     Nothing,
-    /// The stream is now active (`true`) or on standby (`false`).
-    Active(bool),
+    /// The stream is now active.
+    Active,
+    /// The stream is now on standby.
+    Standby,
     Committed {
         service: String,
         /// Pods whose readiness gates can now be opened.
@@ -86,8 +88,7 @@ pub(crate) struct UnexpectedResponse;
 impl Session {
     /// Returns when [`Session::take_due_requests`] will next produce a heartbeat.
     pub(crate) fn heartbeat_due(&self) -> Option<Instant> {
-        let (_, sent) = self.heartbeat.as_ref()?;
-        Some(*sent + HEARTBEAT_INTERVAL)
+        self.heartbeat.as_ref().map(|sent| sent.resend_at)
     }
 
     /// Returns the requests that are due and marks them as sent.
@@ -130,7 +131,7 @@ impl Session {
         let has_changed = self
             .heartbeat
             .as_ref()
-            .is_none_or(|(last, _)| *last != heartbeat);
+            .is_none_or(|sent| sent.value != heartbeat);
         if has_changed {
             // Resend every set. The registry keeps an unreadable namespace's instances, so once the
             // namespace is readable again, even an unchanged set may remove some.
@@ -140,7 +141,10 @@ impl Session {
             return None;
         }
 
-        self.heartbeat = Some((heartbeat.clone(), now));
+        self.heartbeat = Some(Sent {
+            value: heartbeat.clone(),
+            resend_at: now + HEARTBEAT_INTERVAL,
+        });
         self.in_flight.push_back(InFlight::State);
         Some(Request::Heartbeat(heartbeat))
     }
@@ -157,8 +161,10 @@ impl Session {
             let sent = self.sets.get(service);
             let is_same = sent.is_some_and(|sent| Arc::ptr_eq(&sent.value, set));
             let resend_at = sent.map(|sent| sent.resend_at);
-            if (!is_same || resend_at <= Some(now)) && !self.is_in_flight(service) {
-                due.push(((is_same, resend_at), (service, set)));
+            let is_due = !is_same || resend_at.is_none_or(|at| at <= now);
+            if is_due && !self.is_in_flight(service) {
+                let rank = (is_same, resend_at);
+                due.push((rank, (service, set)));
             }
         }
 
@@ -250,7 +256,11 @@ impl Session {
         self.sets.clear();
         self.services = None;
         self.state = state;
-        Outcome::Active(state.active)
+        if state.active {
+            Outcome::Active
+        } else {
+            Outcome::Standby
+        }
     }
 
     /// Determines from a set's result which Pods were rejected and which gates can be opened.

@@ -7,8 +7,8 @@ use crate::v1::{DescribeResponse, GroupStatus, GroupWeight, Route};
 impl Route {
     /// Returns a group's weight in basis points, or 0 if it isn't in the route.
     pub fn weight(&self, group: &str) -> u32 {
-        let found = self.weights.iter().find(|weight| weight.group == group);
-        found.map_or(0, |weight| weight.basis_points)
+        let entry = self.weights.iter().find(|weight| weight.group == group);
+        entry.map_or(0, |weight| weight.basis_points)
     }
 
     /// Returns the weights in basis points, keyed by group name.

@@ -8,21 +8,10 @@ use trimtab_registry::notice::{NextStep, Notice, Verb};
 /// An empty name is replaced by a placeholder such as `GROUP`. The console can't run an action that
 /// has a placeholder, so it's returned as a plain command line.
 pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
-    let target_or = |placeholder| {
-        if target.is_empty() {
-            placeholder
-        } else {
-            target
-        }
-    };
-    let name = if service.is_empty() {
-        "SERVICE"
-    } else {
-        service
-    };
-    let group = target_or("GROUP");
-    let instance = target_or("ID");
-    let namespace = target_or("SOURCE/NAMESPACE");
+    let name = or_placeholder(service, "SERVICE");
+    let group = or_placeholder(target, "GROUP");
+    let instance = or_placeholder(target, "ID");
+    let namespace = or_placeholder(target, "SOURCE/NAMESPACE");
 
     let (kind, args) = match verb {
         Verb::Status => (ActionKind::ShowService, format!("status {name}")),
@@ -89,8 +78,8 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
     };
     let line = format!("trimtab {args}");
 
-    let has_placeholder =
-        service.is_empty() || target.is_empty() && kind != ActionKind::ShowService;
+    let needs_target = kind != ActionKind::ShowService;
+    let has_placeholder = service.is_empty() || (needs_target && target.is_empty());
     if kind == ActionKind::Command || has_placeholder {
         return command(line);
     }
@@ -130,6 +119,10 @@ pub(crate) fn warnings(
     others: impl IntoIterator<Item = String>,
 ) -> Vec<String> {
     notices.iter().map(text).chain(others).collect()
+}
+
+fn or_placeholder<'a>(name: &'a str, placeholder: &'a str) -> &'a str {
+    if name.is_empty() { placeholder } else { name }
 }
 
 fn step_action(step: &NextStep) -> Action {

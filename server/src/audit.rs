@@ -87,12 +87,12 @@ struct Shared {
 enum Entry {
     /// Sets the cluster ID for subsequent changes. The writer replies with the latest revision
     /// logged for that cluster.
-    Cluster(u64, oneshot::Sender<Option<Revision>>),
+    SetCluster(u64, oneshot::Sender<Option<Revision>>),
     /// Requests a flush. The writer drops the sender once it has attempted to write all earlier
     /// lines.
     Flush(oneshot::Sender<()>),
     Route(Arc<RouteChange>),
-    Change(Arc<ClusterChange>),
+    ClusterChange(Arc<ClusterChange>),
     Instances(Arc<InstanceChange>),
     Request(ClientRequest),
 }
@@ -101,9 +101,9 @@ impl Entry {
     fn revision(&self) -> Revision {
         match self {
             Entry::Route(change) => change.revision,
-            Entry::Change(change) => change.revision,
+            Entry::ClusterChange(change) => change.revision,
             Entry::Instances(change) => change.revision,
-            Entry::Cluster(..) | Entry::Flush(_) | Entry::Request(_) => Revision::default(),
+            Entry::SetCluster(..) | Entry::Flush(_) | Entry::Request(_) => Revision::default(),
         }
     }
 
@@ -111,8 +111,8 @@ impl Entry {
     fn lines(&self) -> usize {
         match self {
             Entry::Instances(change) => change.instances.len(),
-            Entry::Cluster(..) | Entry::Flush(_) => 0,
-            _ => 1,
+            Entry::SetCluster(..) | Entry::Flush(_) => 0,
+            Entry::Route(_) | Entry::ClusterChange(_) | Entry::Request(_) => 1,
         }
     }
 }
@@ -157,7 +157,7 @@ impl Audit {
     pub(crate) async fn continue_cluster(&self, cluster: u64) {
         let Some(inner) = &self.0 else { return };
         let (sender, latest) = oneshot::channel();
-        inner.send(Entry::Cluster(cluster, sender));
+        inner.send(Entry::SetCluster(cluster, sender));
         if let Ok(Ok(latest)) = timeout(BLOCKED_AFTER, latest).await {
             *inner.queued_revision.lock() = latest;
         }
@@ -178,7 +178,7 @@ impl Audit {
         self.queue_new_changes(registry, || {
             let changes = events.iter().filter_map(|event| match event {
                 Event::RouteChanged(change) => Some(Entry::Route(Arc::clone(change))),
-                Event::ClusterChanged(change) => Some(Entry::Change(Arc::clone(change))),
+                Event::ClusterChanged(change) => Some(Entry::ClusterChange(Arc::clone(change))),
                 Event::InstancesChanged(change) => Some(Entry::Instances(Arc::clone(change))),
                 _ => None,
             });
@@ -194,7 +194,10 @@ impl Audit {
                 let changes = service.history().chain(service.other_changes());
                 changes.cloned().map(Entry::Route)
             });
-            let cluster = registry.cluster_changes().cloned().map(Entry::Change);
+            let cluster = registry
+                .cluster_changes()
+                .cloned()
+                .map(Entry::ClusterChange);
             let mut changes: Vec<Entry> = cluster.chain(services).collect();
             changes.sort_by_key(Entry::revision);
             changes
@@ -210,11 +213,11 @@ impl Audit {
         // produce duplicate lines.
         let applied = registry.applied().revision();
         let mut queued_revision = inner.queued_revision.lock();
-        let before = queued_revision.unwrap_or(applied);
-        *queued_revision = Some(applied.max(before));
+        let last_queued = queued_revision.unwrap_or(applied);
+        *queued_revision = Some(applied.max(last_queued));
 
         for entry in changes() {
-            if entry.revision() > before {
+            if entry.revision() > last_queued {
                 inner.send(entry);
             }
         }
@@ -253,8 +256,8 @@ impl Inner {
     fn send(&self, entry: Entry) {
         let lines = entry.lines();
         let queued_lines = &self.shared.queued_lines;
-        // Drop lines when the queue is full so that senders never block on the disk. `Cluster` and
-        // `Flush` entries are never dropped, because their senders wait for a reply.
+        // Drop lines when the queue is full so that senders never block on the disk. `SetCluster`
+        // and `Flush` entries are never dropped, because their senders wait for a reply.
         if lines > 0 && queued_lines.load(Ordering::Relaxed) + lines > QUEUE_MAX {
             self.shared.drop_lines(lines);
             return;
@@ -325,7 +328,7 @@ impl Writer {
 
     fn handle_entry(&mut self, entry: Entry, now: Instant) {
         match entry {
-            Entry::Cluster(cluster, reply) => {
+            Entry::SetCluster(cluster, reply) => {
                 self.cluster = cluster;
                 let latest = self
                     .shared
@@ -338,7 +341,7 @@ impl Writer {
                 drop(done);
             }
             Entry::Route(change) => self.push(Line::route(&change, self.cluster)),
-            Entry::Change(change) => self.push(Line::change(&change, self.cluster)),
+            Entry::ClusterChange(change) => self.push(Line::change(&change, self.cluster)),
             Entry::Instances(change) => {
                 for instance in &change.instances {
                     let identity = instance.registered_by();
@@ -386,14 +389,14 @@ impl Writer {
         self.failed_at = problem.as_ref().map(|_| now);
 
         // Writes are retried every second, so only log the first failure in a row.
-        let mut before = self.shared.problem.lock();
-        if let (None, Some(problem)) = (&*before, &problem) {
+        let mut last_problem = self.shared.problem.lock();
+        if let (None, Some(problem)) = (&*last_problem, &problem) {
             tracing::warn!(
                 problem,
                 "failed to write the audit log; changes are still accepted"
             );
         }
-        *before = problem;
+        *last_problem = problem;
     }
 }
 

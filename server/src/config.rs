@@ -42,6 +42,7 @@ pub const DEFAULT_LISTEN: &str = "127.0.0.1:7070";
 /// Maximum number of replicas in a cluster. More voters make writes slower.
 pub const REPLICAS_MAX: usize = VOTERS_MAX;
 
+const DEFAULT_ID: u64 = 1;
 const DEFAULT_SNAPSHOT_COUNT: u64 = 10_000;
 /// Valid range for `--memory-limit`. Anything larger was probably given in bytes.
 const MEMORY_LIMIT_RANGE_MIB: RangeInclusive<usize> = 64..=1 << 20;
@@ -119,7 +120,7 @@ impl ServeArgs {
         let election_timeout = self.election_timeout()?;
         let tls = self.tls_settings()?.map(Arc::new);
 
-        let id = ReplicaId(self.id.unwrap_or(1));
+        let id = ReplicaId(self.id.unwrap_or(DEFAULT_ID));
         if id == ReplicaId::NONE {
             return Err(invalid("--id", "0", "replica IDs start at 1"));
         }
@@ -129,18 +130,7 @@ impl ServeArgs {
         let listen = self.listen_address(advertise.as_deref())?;
         let listeners = self.check_listeners(listen)?;
 
-        let advertise = match advertise {
-            Some(advertise) => advertise,
-            None if listen.ip().is_unspecified() => {
-                return Err(invalid(
-                    "--listen",
-                    listen.to_string(),
-                    "clients cannot connect to a wildcard address; set --advertise to a \
-                     reachable one",
-                ));
-            }
-            None => listen.to_string(),
-        };
+        let advertise = advertise_or_listen(advertise, listen)?;
 
         let join = parse_join(self.join, &peers)?;
         let mut members = peers;
@@ -252,9 +242,10 @@ impl ServeArgs {
             }
 
             // Port 0 never collides, because the OS assigns each listener a free port.
-            let is_same = |(_, other): &&(_, SocketAddr)| *other == address && address.port() != 0;
-            if let Some((other, _)) = taken.iter().find(is_same) {
-                let rule = format!("already used by {other}; choose another port");
+            if address.port() != 0
+                && let Some((other_setting, _)) = taken.iter().find(|(_, used)| *used == address)
+            {
+                let rule = format!("already used by {other_setting}; choose another port");
                 return Err(invalid(setting, address.to_string(), rule));
             }
             taken.push((setting, address));
@@ -305,7 +296,7 @@ impl ServeArgs {
                 "the certificate belongs to {local_identity}, which is not a replica \
                  (TRIMTAB_TLS also sets this flag). To issue a replica certificate: trimtab cert \
                  issue replica/{} --host HOST --out DIR",
-                self.id.unwrap_or(1)
+                self.id.unwrap_or(DEFAULT_ID)
             );
             return Err(invalid("--tls", directory.display().to_string(), rule));
         }
@@ -367,7 +358,7 @@ impl ServeArgs {
             let command = if directory.exists() {
                 format!(
                     "cert issue replica/{} --host HOST --out {path}",
-                    self.id.unwrap_or(1)
+                    self.id.unwrap_or(DEFAULT_ID)
                 )
             } else {
                 "cert cluster HOST...".to_owned()
@@ -414,6 +405,22 @@ impl ServeArgs {
             return Err(invalid("--mass-expiry-min", "0", "must be at least 1"));
         }
         Ok(settings)
+    }
+}
+
+/// Returns the address to advertise, which defaults to the listen address.
+fn advertise_or_listen(
+    advertise: Option<String>,
+    listen: SocketAddr,
+) -> Result<String, ConfigError> {
+    match advertise {
+        Some(advertise) => Ok(advertise),
+        None if listen.ip().is_unspecified() => Err(invalid(
+            "--listen",
+            listen.to_string(),
+            "clients cannot connect to a wildcard address; set --advertise to a reachable one",
+        )),
+        None => Ok(listen.to_string()),
     }
 }
 

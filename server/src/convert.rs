@@ -13,7 +13,7 @@ mod rule;
 mod source;
 
 pub(crate) use duration::duration;
-pub(crate) use frame::{FRAME_HEADER_BYTES, frame, frame_with};
+pub(crate) use frame::{FRAME_HEADER_BYTES, append_to_frame, frame};
 pub(crate) use instance::{
     instance, lease_ref, parse_lease_key, parse_new_service, parse_register, parse_set_status,
     status,

@@ -117,7 +117,19 @@ fn change_error_code(error: &ChangeError) -> Code {
         ChangeError::Full | ChangeError::TooMany { .. } => Code::ResourceExhausted,
         ChangeError::Invalid(_) => Code::InvalidArgument,
         ChangeError::NotAMember { .. } => Code::NotFound,
-        _ => Code::FailedPrecondition,
+        ChangeError::InProgress
+        | ChangeError::Revoked(_)
+        | ChangeError::DiskMismatch { .. }
+        | ChangeError::DiskTaken { .. }
+        | ChangeError::DiskRemoved { .. }
+        | ChangeError::AddressTaken { .. }
+        | ChangeError::AlreadyVoter { .. }
+        | ChangeError::NotAVoter { .. }
+        | ChangeError::Behind { .. }
+        | ChangeError::Unresponsive { .. }
+        | ChangeError::LastVoter { .. }
+        | ChangeError::IsLeader { .. }
+        | ChangeError::LosesQuorum { .. } => Code::FailedPrecondition,
     }
 }
 

@@ -44,7 +44,7 @@ use crate::net::listener::Acceptor;
 use crate::net::{Net, bind};
 use crate::operations::Operations;
 use crate::raft::config::{ReplicaConfig, ticks_in};
-use crate::raft::membership::Member;
+use crate::raft::membership::Contact;
 use crate::raft::start::{self, StartError};
 use crate::raft::storage::disk_usage::DiskUsageMeter;
 use crate::raft::storage::error::StorageError;
@@ -144,7 +144,7 @@ impl Node {
         let stop = CancellationToken::new();
         let closing = CancellationToken::new();
         let tasks = Supervisor::new(closing.clone(), Arc::default());
-        let acceptor = acceptor(&tasks, &config, &stores.connected)?;
+        let acceptor = build_acceptor(&tasks, &config, &stores.connected)?;
 
         // Create or join a cluster.
         let mut ports = Ports::open(config.listeners, &acceptor, &stop)?;
@@ -191,7 +191,7 @@ impl Node {
             tls: config.tls.clone(),
             connections: acceptor.connections.clone(),
             started: startup.at,
-            published: Revision::default(),
+            published_revision: Revision::default(),
         };
 
         let replica_config = ReplicaConfig {
@@ -341,7 +341,7 @@ fn open_storage(config: &Config, has_log: bool) -> Result<Storage, StorageError>
     )
 }
 
-fn acceptor(
+fn build_acceptor(
     tasks: &Supervisor,
     config: &Config,
     callers: &Arc<ConnectedCallers>,
@@ -378,7 +378,7 @@ fn local_replica(config: &Config, storage: &Storage, bound: SocketAddr) -> Local
     LocalReplica {
         id: identity.replica(),
         cluster_id: identity.cluster_id,
-        contact: Member {
+        contact: Contact {
             address,
             disk_id: identity.disk_id,
         },

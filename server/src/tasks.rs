@@ -204,7 +204,7 @@ pub(crate) fn propagate_panic<T>(result: Result<T, JoinError>) -> Option<T> {
     match result.map_err(JoinError::try_into_panic) {
         Ok(value) => Some(value),
         Err(Ok(panic)) => resume_unwind(panic),
-        Err(Err(_cancelled)) => None,
+        Err(Err(_canceled)) => None,
     }
 }
 

@@ -26,7 +26,7 @@ use trimtab_server::instances::lease::LeaseSettings;
 use trimtab_server::raft::config::ReplicaConfig;
 use trimtab_server::raft::entry::encode_command;
 use trimtab_server::raft::error::FatalError;
-use trimtab_server::raft::membership::{Member, Members, cluster_id};
+use trimtab_server::raft::membership::{Contact, Members, cluster_id};
 use trimtab_server::raft::node::Replica;
 use trimtab_server::raft::ready_handler::{Parts, ReadyHandler};
 use trimtab_server::raft::removal::RemovalConfirmations;
@@ -70,7 +70,7 @@ const SEGMENT_BYTES: usize = 8 << 10;
 #[derive(Debug, Clone)]
 pub(crate) struct Setup {
     pub(crate) seed: u64,
-    pub(crate) initial_members: BTreeMap<ReplicaId, Member>,
+    pub(crate) initial_members: BTreeMap<ReplicaId, Contact>,
     pub(crate) snapshot_count: u64,
     pub(crate) trailing_entries: u64,
     pub(crate) leases: LeaseSettings,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use trimtab_registry::replica::ReplicaId;
 use trimtab_server::raft::conf_change::Change;
-use trimtab_server::raft::membership::{Member, Members};
+use trimtab_server::raft::membership::{Contact, Members};
 
 use crate::faults::{LOST_DISKS, MEMBERS};
 use crate::host::Host;
@@ -149,7 +149,7 @@ impl World {
         let disk_id = self.replace_disk(id);
         self.at(self.now + 1, Event::Restart { replica: id });
         let address = format!("127.0.0.{id}:1");
-        let member = Member { address, disk_id };
+        let member = Contact { address, disk_id };
         self.start_change(Change::Add { id, member });
     }
 

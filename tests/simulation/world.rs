@@ -7,7 +7,7 @@ use std::time::Duration;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::replica::ReplicaId;
 use trimtab_server::instances::lease::LeaseSettings;
-use trimtab_server::raft::membership::Member;
+use trimtab_server::raft::membership::Contact;
 
 use crate::callers::{Caller, CallerAction};
 use crate::counts::Counts;
@@ -157,11 +157,11 @@ impl World {
             Some(PlantedBug::PausesCount) => 1,
             _ => [3, 3, 3, 3, 3, 3, 1, 5][rng.index(8)],
         };
-        let member = |id: u64| Member {
+        let member = |id: u64| Contact {
             address: format!("127.0.0.{id}:1"),
             disk_id: 10 + id,
         };
-        let initial_members: BTreeMap<ReplicaId, Member> = (1..=replicas)
+        let initial_members: BTreeMap<ReplicaId, Contact> = (1..=replicas)
             .map(|id| (ReplicaId(id), member(id)))
             .collect();
         let setup = Setup {

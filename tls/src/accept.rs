@@ -56,11 +56,12 @@ pub fn client_chain(stream: &ServerStream) -> Option<CertificateChain> {
     let Either::Left(stream) = stream else {
         return None;
     };
-    let sent = stream.get_ref().1.peer_certificates()?;
-    let owned = sent
+    let (_, session) = stream.get_ref();
+    let certificates = session
+        .peer_certificates()?
         .iter()
         .map(|certificate| certificate.clone().into_owned());
-    Some(CertificateChain(owned.collect()))
+    Some(CertificateChain(certificates.collect()))
 }
 
 /// Detects whether the client is using TLS and, if so, completes the handshake.
@@ -76,12 +77,12 @@ pub async fn accept(
     credentials: &Credentials,
     options: AcceptOptions,
 ) -> io::Result<(ServerStream, Option<Certificate>)> {
-    let mut first = [0];
-    if stream.peek(&mut first).await? == 0 {
+    let mut first_byte = [0];
+    if stream.peek(&mut first_byte).await? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
 
-    if first[0] != HANDSHAKE_RECORD_TYPE {
+    if first_byte[0] != HANDSHAKE_RECORD_TYPE {
         if options.allow_plaintext {
             return Ok((Either::Right(stream), None));
         }
@@ -116,9 +117,10 @@ pub async fn accept(
         Some(identity) => io::Error::other(RejectedClient { identity, error }),
         None => error,
     })?;
-    stream.get_mut().0.end_handshake();
+    let (socket, session) = stream.get_mut();
+    socket.end_handshake();
 
-    let certificate = match stream.get_ref().1.peer_certificates() {
+    let certificate = match session.peer_certificates() {
         Some(chain) => Some(loaded.peer_certificate(chain, Usage::Client)?),
         None => None,
     };

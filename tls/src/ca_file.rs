@@ -38,7 +38,7 @@ impl CaFile {
     /// Loads a PEM-encoded CA bundle.
     pub fn load(path: &Path) -> Result<CaFile, TlsError> {
         let contents = read(path)?;
-        let roots = Arc::new(parse_roots(path, &contents)?.0);
+        let roots = Arc::new(parse_roots(path, &contents)?.roots);
         Ok(CaFile {
             path: path.to_owned(),
             loaded: Mutex::new(LoadedCas { contents, roots }),
@@ -75,7 +75,7 @@ impl CaFile {
         let mut loaded = self.loaded.lock();
         let reload_result = read(&self.path).and_then(|contents| {
             if contents != loaded.contents {
-                let roots = Arc::new(parse_roots(&self.path, &contents)?.0);
+                let roots = Arc::new(parse_roots(&self.path, &contents)?.roots);
                 *loaded = LoadedCas { contents, roots };
             }
             Ok(())
@@ -102,21 +102,25 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
         return Err(invalid("not a regular file".to_owned()));
     }
     if metadata.len() > FILE_BYTES_MAX {
-        let rule = format!(
+        let reason = format!(
             "file is too large ({} bytes, maximum 4 MiB)",
             metadata.len()
         );
-        return Err(invalid(rule));
+        return Err(invalid(reason));
     }
 
     fs::read(path).map_err(|error| invalid(error.to_string()))
 }
 
-/// Parses a PEM bundle into trust anchors and their validity periods, in matching order.
-pub(crate) fn parse_roots(
-    path: &Path,
-    contents: &[u8],
-) -> Result<(RootCertStore, Vec<Validity>), TlsError> {
+/// The trust anchors in a PEM bundle.
+pub(crate) struct ParsedRoots {
+    pub(crate) roots: RootCertStore,
+    /// Each anchor's validity period, in the same order as `roots`.
+    pub(crate) validities: Vec<Validity>,
+}
+
+/// Parses a PEM bundle of CA certificates.
+pub(crate) fn parse_roots(path: &Path, contents: &[u8]) -> Result<ParsedRoots, TlsError> {
     let mut roots = RootCertStore::empty();
     let mut validities = Vec::new();
     for ca in parse_certificates(path, contents)? {
@@ -126,7 +130,7 @@ pub(crate) fn parse_roots(
             reason: format!("invalid CA certificate: {error}"),
         })?;
     }
-    Ok((roots, validities))
+    Ok(ParsedRoots { roots, validities })
 }
 
 /// Rejects an encrypted PEM key, which the parser would misleadingly report as missing.
@@ -154,10 +158,12 @@ pub(crate) fn parse_certificates(
         path: path.to_owned(),
         reason,
     };
-    let found = CertificateDer::pem_slice_iter(contents);
-    match found.collect::<Result<Vec<_>, pem::Error>>() {
-        Ok(found) if found.is_empty() => Err(error("no certificates found".to_owned())),
-        Ok(found) => Ok(found),
+    let sections = CertificateDer::pem_slice_iter(contents);
+    match sections.collect::<Result<Vec<_>, pem::Error>>() {
+        Ok(certificates) if certificates.is_empty() => {
+            Err(error("no certificates found".to_owned()))
+        }
+        Ok(certificates) => Ok(certificates),
         Err(cause) => Err(error(format!("invalid PEM file: {cause}"))),
     }
 }

@@ -87,7 +87,7 @@ impl Certificate {
 
     /// Returns the certificate's lifetime in seconds, excluding the [`CLOCK_SKEW`] backdating.
     pub fn lifetime(&self) -> u64 {
-        let total = self.not_after - self.not_before.min(self.not_after);
+        let total = self.not_after.saturating_sub(self.not_before);
         total - CLOCK_SKEW.as_secs().min(total / 2)
     }
 
@@ -108,7 +108,8 @@ impl Certificate {
     /// This is when 30% of the validity period remains. cert-manager renews with a third remaining,
     /// which leaves time for the files to be updated.
     pub fn renewal_due(&self) -> u64 {
-        self.not_after - (self.not_after - self.not_before.min(self.not_after)) * 3 / 10
+        let total = self.not_after.saturating_sub(self.not_before);
+        self.not_after - total * 3 / 10
     }
 }
 
@@ -162,7 +163,8 @@ impl Identity {
 
     /// Returns the SPIFFE trust domain, such as `corp` for `spiffe://corp/ns/shop/sa/cart`.
     pub fn trust_domain(&self) -> Option<&str> {
-        Some(self.0.strip_prefix("spiffe://")?.split_once('/')?.0)
+        let (domain, _path) = self.0.strip_prefix("spiffe://")?.split_once('/')?;
+        Some(domain)
     }
 
     /// Returns the URI, or each DNS name prefixed with `dns:`.

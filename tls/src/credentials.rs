@@ -131,7 +131,7 @@ impl Credentials {
 
     /// Returns the latest valid credentials, reloading the files if necessary.
     pub fn current(&self) -> Arc<LoadedCredentials> {
-        Arc::clone(&self.files().loaded)
+        Arc::clone(&self.refresh_files().loaded)
     }
 
     /// Like [`Credentials::current`], but for accepting connections.
@@ -144,7 +144,7 @@ impl Credentials {
 
     /// Returns the error that is preventing a reload, if any.
     pub fn problem(&self) -> Option<TlsError> {
-        self.files().problem()
+        self.refresh_files().problem()
     }
 
     /// Replaces the set of revoked identities, which applies to both clients and servers.
@@ -176,7 +176,8 @@ impl Credentials {
         &self.inner.settings.directory
     }
 
-    fn files(&self) -> MutexGuard<'_, Files> {
+    /// Reloads the files if a reload is due, and returns them locked.
+    fn refresh_files(&self) -> MutexGuard<'_, Files> {
         let mut files = self.inner.files.lock();
         files.refresh(&self.inner.settings);
         files

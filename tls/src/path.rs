@@ -110,11 +110,11 @@ pub(crate) fn find_best(
     check_intermediate_count(intermediates)?;
     let parsed = EndEntityCert::try_from(certificate).map_err(PathError::Other)?;
 
-    let found = RefCell::new(Vec::new());
+    let paths = RefCell::new(Vec::new());
     // We need every path, but webpki stops as soon as this callback accepts one. Record each path
     // and then reject it, so that the search continues.
-    let collect = |path: &VerifiedPath<'_>| {
-        found.borrow_mut().extend(Path::from_verified(path));
+    let record_path = |path: &VerifiedPath<'_>| {
+        paths.borrow_mut().extend(Path::from_verified(path));
         Err(Error::UnknownIssuer)
     };
 
@@ -129,12 +129,12 @@ pub(crate) fn find_best(
             expiry,
             usage.key_usage(),
             None,
-            Some(&collect),
+            Some(&record_path),
         );
         cause = cause.or(verified.err().and_then(|error| usage.convert_error(error)));
     }
 
-    let best = found.into_inner().into_iter().max_by_key(|path: &Path| {
+    let best = paths.into_inner().into_iter().max_by_key(|path: &Path| {
         let valid_from = path.validity.not_before.max(now);
         (
             Reverse(valid_from),
@@ -149,9 +149,9 @@ impl Path {
     fn from_verified(path: &VerifiedPath<'_>) -> Option<Path> {
         let mut validity = Validity::from_der(&path.end_entity().der())?;
         for intermediate in path.intermediate_certificates() {
-            let other = Validity::from_der(&intermediate.der())?;
-            validity.not_before = validity.not_before.max(other.not_before);
-            validity.not_after = validity.not_after.min(other.not_after);
+            let ca_validity = Validity::from_der(&intermediate.der())?;
+            validity.not_before = validity.not_before.max(ca_validity.not_before);
+            validity.not_after = validity.not_after.min(ca_validity.not_after);
         }
         let ca = path.anchor().to_owned();
         Some(Path { validity, ca })

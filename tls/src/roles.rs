@@ -184,9 +184,12 @@ impl Role {
             Some(("replica", id)) => {
                 // Require the canonical form, so that `replica/01` can't bypass the revocation of
                 // `replica/1`.
-                let number = id.parse().ok();
-                let id = number.filter(|number: &u64| *number > 0 && number.to_string() == id);
-                id.map(|id| Role::Replica(Some(id))).ok_or_else(invalid)
+                match id.parse::<u64>() {
+                    Ok(number) if number > 0 && number.to_string() == id => {
+                        Ok(Role::Replica(Some(number)))
+                    }
+                    _ => Err(invalid()),
+                }
             }
             Some(("service", name)) => Ok(Role::Service(name.into())),
             Some(("operator", name)) => Ok(Role::Operator(name.into())),
@@ -237,25 +240,28 @@ impl Mapping {
             return Err(MappingError::PartialSegment(text.to_owned()));
         }
 
-        match (role.contains(PLACEHOLDER), placeholders) {
-            (true, 1) | (false, 0) => Ok(Mapping {
-                role: role.to_owned(),
-                pattern: if pattern.starts_with("dns:") {
-                    pattern.to_ascii_lowercase()
-                } else {
-                    pattern.to_owned()
-                },
-            }),
-            _ => Err(MappingError::UnmatchedPlaceholder(text.to_owned())),
+        let expected_placeholders = usize::from(role.contains(PLACEHOLDER));
+        if placeholders != expected_placeholders {
+            return Err(MappingError::UnmatchedPlaceholder(text.to_owned()));
         }
+
+        let pattern = if pattern.starts_with("dns:") {
+            pattern.to_ascii_lowercase()
+        } else {
+            pattern.to_owned()
+        };
+        Ok(Mapping {
+            role: role.to_owned(),
+            pattern,
+        })
     }
 
     /// Returns the role for `name`, or `None` if the pattern doesn't match.
     fn role_for(&self, name: &str) -> Option<Role> {
         let mut placeholder_value = "";
-        let mut given = segments(name);
+        let mut name_segments = segments(name);
         for expected in segments(&self.pattern) {
-            let segment = given.next()?;
+            let segment = name_segments.next()?;
             // Only let `*` and `{name}` match plain names, so that a wildcard certificate for
             // `*.people.corp` doesn't get a user's role.
             let is_name = !segment.is_empty() && segment.chars().all(is_allowed);
@@ -269,7 +275,7 @@ impl Mapping {
         }
 
         // The name must not have more segments than the pattern.
-        if given.next().is_some() {
+        if name_segments.next().is_some() {
             return None;
         }
         Role::parse(&self.role.replace(PLACEHOLDER, placeholder_value)).ok()

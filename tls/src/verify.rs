@@ -244,9 +244,9 @@ pub(crate) struct Revoked(Arc<watch::Sender<HashSet<Identity>>>);
 
 impl Revoked {
     pub(crate) fn set(&self, identities: HashSet<Identity>) {
-        self.0.send_if_modified(|known| {
-            let is_changed = *known != identities;
-            *known = identities;
+        self.0.send_if_modified(|current| {
+            let is_changed = *current != identities;
+            *current = identities;
             is_changed
         });
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
-use super::{Backend, Client, Status};
+use super::{Backend, CLIENT_ADDRESS, Client, Status};
 use crate::counting_channel::ConnectionOptions;
 use crate::error::{Error, Result};
 use crate::process::{Process, ReservedPorts};
@@ -46,6 +46,7 @@ impl<'a> Cluster<'a> {
             ports,
             servers: Vec::with_capacity(count),
         };
+
         for index in 0..count {
             let server = cluster.spawn(index)?;
             cluster.servers.push(server);
@@ -76,18 +77,22 @@ impl<'a> Cluster<'a> {
 
     /// Starts a learner, adds it to the cluster and waits until it's ready.
     pub(crate) async fn start_learner(&mut self) -> Result<()> {
-        let (backend, index) = (self.backend, self.servers.len());
+        let backend = self.backend;
+        let index = self.servers.len();
         let learner_addresses = self.ports.reserve(backend.addresses_per_server())?;
-        let (voter, learner) = (self.addresses[0][0], learner_addresses[0]);
+        let voter = self.client_address(0);
+        let learner = learner_addresses[CLIENT_ADDRESS];
         self.addresses.push(learner_addresses);
+
         let server = self.spawn_with(index, |data_dir| {
             backend.learner_command(&self.addresses, data_dir)
-        });
-        self.servers.push(server?);
+        })?;
+        self.servers.push(server);
+
         let started_at = Instant::now();
         // Retry until the learner is listening.
         while let Err(error) = backend.add_learner(voter, learner).await {
-            self.servers[index].check()?;
+            self.servers[index].check_running()?;
             if started_at.elapsed() > START_TIMEOUT {
                 return Err(error);
             }
@@ -97,9 +102,10 @@ impl<'a> Cluster<'a> {
     }
 
     async fn wait_until_ready(&mut self, index: usize) -> Result<()> {
-        let (started_at, address) = (Instant::now(), self.addresses[index][0]);
+        let started_at = Instant::now();
+        let address = self.client_address(index);
         while !self.backend.is_ready(address).await {
-            self.servers[index].check()?;
+            self.servers[index].check_running()?;
             if started_at.elapsed() > START_TIMEOUT {
                 let what = format!("{} {} to start", self.backend.name(), index + 1);
                 return Err(Error::Timeout(what, START_TIMEOUT));
@@ -115,9 +121,16 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
+    fn client_address(&self, index: usize) -> SocketAddr {
+        self.addresses[index][CLIENT_ADDRESS]
+    }
+
     /// Returns each server's client address.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
-        self.addresses.iter().map(|server| server[0]).collect()
+        self.addresses
+            .iter()
+            .map(|server| server[CLIENT_ADDRESS])
+            .collect()
     }
 
     /// Returns all of a server's addresses, in backend-specific order.

@@ -12,7 +12,7 @@ use tonic::async_trait;
 
 use self::client::EtcdClient;
 use super::trimtab::connect_single;
-use super::{Backend, Client, Status, version_of};
+use super::{Backend, CLIENT_ADDRESS, Client, Status, read_version};
 use crate::counting_channel::ConnectionOptions;
 use crate::error::{Error, Result};
 
@@ -21,6 +21,9 @@ mod v3 {
     #![allow(missing_docs, unreachable_pub, dead_code, clippy::all, rustdoc::all)]
     include!("generated/etcdserverpb.rs");
 }
+
+/// Index of the peer address among a server's addresses.
+const PEER_ADDRESS: usize = 1;
 
 #[derive(Debug)]
 pub(crate) struct Etcd {
@@ -34,7 +37,7 @@ impl Backend for Etcd {
     }
 
     fn version(&self) -> Result<String> {
-        version_of(&self.program, "etcd Version:")
+        read_version(&self.program, "etcd Version:")
     }
 
     fn durability(&self) -> &'static str {
@@ -56,10 +59,11 @@ impl Backend for Etcd {
         let members: Vec<String> = addresses
             .iter()
             .enumerate()
-            .map(|(index, server)| format!("{}=http://{}", name(index), server[1]))
+            .map(|(index, server)| format!("{}=http://{}", name(index), server[PEER_ADDRESS]))
             .collect();
-        let [client, peer] =
-            [0, 1].map(|position| format!("http://{}", addresses[index][position]));
+        let client = format!("http://{}", addresses[index][CLIENT_ADDRESS]);
+        let peer = format!("http://{}", addresses[index][PEER_ADDRESS]);
+
         let mut command = Command::new(&self.program);
         command
             .args(["--name", &name(index)])
@@ -89,9 +93,12 @@ impl Backend for Etcd {
     async fn status(&self, address: SocketAddr) -> Result<Status> {
         let channel = connect_single(address, None).await?.get(0);
         let mut client = v3::maintenance_client::MaintenanceClient::new(channel);
-        let status = client.status(v3::StatusRequest::default()).await;
-        let status = status.map_err(Error::call("get server status"))?;
-        let status = status.into_inner();
+        let status = client
+            .status(v3::StatusRequest::default())
+            .await
+            .map_err(Error::call("get server status"))?
+            .into_inner();
+
         let id = status.header.map(|header| header.member_id);
         Ok(Status {
             is_leader: id == Some(status.leader),

@@ -12,7 +12,7 @@ use clap::Args;
 use tonic::async_trait;
 
 use super::trimtab::{self, client::TrimtabClient};
-use super::{Backend, Client};
+use super::{Backend, CLIENT_ADDRESS, Client};
 use crate::counting_channel::ConnectionOptions;
 use crate::error::{Error, Result};
 
@@ -48,7 +48,11 @@ impl Backend for Null {
     fn command(&self, index: usize, addresses: &[Vec<SocketAddr>], _: &Path) -> Result<Command> {
         let program = std::env::current_exe().map_err(Error::io("locate this executable"))?;
         let mut command = Command::new(program);
-        command.args(["null", "--listen", &addresses[index][0].to_string()]);
+        command.args([
+            "null",
+            "--listen",
+            &addresses[index][CLIENT_ADDRESS].to_string(),
+        ]);
         Ok(command)
     }
 

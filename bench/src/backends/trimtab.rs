@@ -20,9 +20,12 @@ use trimtab_tls::issue::Authority;
 use trimtab_tls::{Credentials, Role};
 
 use self::client::TrimtabClient;
-use super::{Backend, Client, Status, version_of};
+use super::{Backend, CLIENT_ADDRESS, Client, Status, read_version};
 use crate::counting_channel::{Channels, ConnectionOptions};
 use crate::error::{Error, Result};
+
+/// Index of the xDS address among a replica's addresses.
+pub(crate) const XDS_ADDRESS: usize = 1;
 
 /// Long enough to outlast any run.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(86_400);
@@ -58,7 +61,7 @@ impl Certificates {
     }
 
     /// Returns the certificate directory for `name`, issuing a certificate for `role` on first use.
-    fn directory(&self, name: &str, role: &Role) -> Result<PathBuf> {
+    fn ensure_issued(&self, name: &str, role: &Role) -> Result<PathBuf> {
         let path = self.directory.path().join(name);
         if !path.exists() {
             issue_certificate(&self.authority, role, &path)?;
@@ -72,8 +75,9 @@ fn load_credentials(path: &Path) -> Result<Credentials> {
 }
 
 fn issue_certificate(authority: &Authority, role: &Role, path: &Path) -> Result<()> {
-    let issued = authority.issue(role, &[], SystemTime::now(), CERTIFICATE_LIFETIME);
-    let issued = issued.map_err(Error::other("issue a certificate"))?;
+    let issued = authority
+        .issue(role, &[], SystemTime::now(), CERTIFICATE_LIFETIME)
+        .map_err(Error::other("issue a certificate"))?;
     issued.write(path).map_err(Error::io("write a certificate"))
 }
 
@@ -87,7 +91,7 @@ impl Backend for Trimtab {
     }
 
     fn version(&self) -> Result<String> {
-        version_of(&self.binary, "")
+        read_version(&self.binary, "")
     }
 
     fn durability(&self) -> &'static str {
@@ -107,7 +111,7 @@ impl Backend for Trimtab {
     ) -> Result<Command> {
         let peers: Vec<String> = (1..)
             .zip(addresses)
-            .map(|(id, server)| format!("{id}={}", server[0]))
+            .map(|(id, server)| format!("{id}={}", server[CLIENT_ADDRESS]))
             .collect();
         let mut command = self.serve_command(index, &addresses[index], data_dir)?;
         command.args(["--peers", &peers.join(",")]);
@@ -118,8 +122,8 @@ impl Backend for Trimtab {
         let index = addresses.len() - 1;
         let mut command = self.serve_command(index, &addresses[index], data_dir)?;
         command
-            .args(["--listen", &addresses[index][0].to_string()])
-            .args(["--join", &addresses[0][0].to_string()]);
+            .args(["--listen", &addresses[index][CLIENT_ADDRESS].to_string()])
+            .args(["--join", &addresses[0][CLIENT_ADDRESS].to_string()]);
         Ok(command)
     }
 
@@ -130,8 +134,11 @@ impl Backend for Trimtab {
             address: learner.to_string(),
             ..AddReplicaRequest::default()
         };
-        let added = client.add_replica(request).await;
-        added.map(drop).map_err(Error::call("add a replica"))
+        client
+            .add_replica(request)
+            .await
+            .map(drop)
+            .map_err(Error::call("add a replica"))
     }
 
     fn service_certificate(&self, service: &str) -> Result<Option<Credentials>> {
@@ -139,7 +146,8 @@ impl Backend for Trimtab {
             return Ok(None);
         };
         let role = Role::Service(service.into());
-        load_credentials(&certificates.directory(&format!("service-{service}"), &role)?).map(Some)
+        load_credentials(&certificates.ensure_issued(&format!("service-{service}"), &role)?)
+            .map(Some)
     }
 
     async fn is_ready(&self, address: SocketAddr) -> bool {
@@ -149,9 +157,12 @@ impl Backend for Trimtab {
     async fn status(&self, address: SocketAddr) -> Result<Status> {
         let mut client =
             ClusterClient::new(connect_single(address, self.credentials()).await?.get(0));
-        let status = client.status(StatusRequest::default()).await;
-        let status = status.map_err(Error::call("get server status"))?;
-        let status = status.into_inner();
+        let status = client
+            .status(StatusRequest::default())
+            .await
+            .map_err(Error::call("get server status"))?
+            .into_inner();
+
         let id = status.served_by;
         let replica = status.replicas.iter().find(|replica| replica.id == id);
         Ok(Status {
@@ -183,12 +194,12 @@ impl Trimtab {
         command
             .args(["serve", "--until-stdin-closes"])
             .args(["--id", &id.to_string()])
-            .args(["--xds", &server_addresses[1].to_string()])
+            .args(["--xds", &server_addresses[XDS_ADDRESS].to_string()])
             .arg("--data-dir")
             .arg(data_dir);
         if let Some(certificates) = &self.certificates {
             let role = Role::Replica(Some(id));
-            let directory = certificates.directory(&format!("replica-{id}"), &role)?;
+            let directory = certificates.ensure_issued(&format!("replica-{id}"), &role)?;
             command.arg("--tls").arg(directory);
         }
         Ok(command)

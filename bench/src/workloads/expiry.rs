@@ -41,23 +41,26 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
             numbers.map(move |number| Instance::for_service(&name, service * PER_SERVICE + number))
         })
     };
-    let staying = instances(EXPIRING_PER_SERVICE..PER_SERVICE);
-    let staying = register_all(&client, staying, TTL).await?;
-    let _staying = keepalive::open(&*client, &staying, STREAMS).await?;
-    let expiring = register_all(&client, instances(0..EXPIRING_PER_SERVICE), ttl).await?;
+
+    let live_instances = instances(EXPIRING_PER_SERVICE..PER_SERVICE);
+    let live_leases = register_all(&client, live_instances, TTL).await?;
+    let _live_streams = keepalive::open(&*client, &live_leases, STREAMS).await?;
+    let expiring_leases = register_all(&client, instances(0..EXPIRING_PER_SERVICE), ttl).await?;
     // Keep the idle streams open, since a disconnect would make the registry check their leases
     // early.
-    let _expiring = keepalive::open(&*client, &expiring, STREAMS).await?;
+    let _expiring_streams = keepalive::open(&*client, &expiring_leases, STREAMS).await?;
     let expires_at = Instant::now() + ttl;
 
     let mut background = BackgroundLoad::default();
     for number in 0..BACKGROUND_CLIENTS {
         spawn_background_clients(&mut background, &client, services + number);
     }
+
     let baseline_start = expires_at
         .checked_sub(BASELINE_DURATION)
         .unwrap_or(expires_at);
     sleep(baseline_start.saturating_duration_since(Instant::now())).await;
+    // Discard the warmup samples.
     background.take_p99();
     while Instant::now() < expires_at {
         // Poll during the baseline too, so that both phases see the same lookup load.
@@ -65,12 +68,13 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         sleep(POLL_INTERVAL).await;
     }
     let before = background.take_p99();
+
     let remaining_instances = PER_SERVICE - EXPIRING_PER_SERVICE;
     let removal_delay =
         wait_until_at_most(&client, services, remaining_instances, expires_at).await?;
     let during = background.take_p99();
 
-    let case = format!("{} expiring leases", expiring.len());
+    let case = format!("{} expiring leases", expiring_leases.len());
     trial.record(&case, REMOVED, removal_delay.as_secs_f64());
     for (latencies, name, metric) in [
         (&before, "lookup", LOOKUP_BEFORE),
@@ -91,19 +95,20 @@ fn spawn_background_clients(
     number: usize,
 ) {
     let service = format!("others-{number}");
-    let (writer, name) = (client.clone(), service.clone());
-    background.repeat("registration", POLL_INTERVAL, move |instance| {
-        let (client, instance) = (
-            writer.clone(),
-            Instance::for_service(&name, number * PER_SERVICE + instance % PER_SERVICE),
-        );
+    let writer = client.clone();
+    let name = service.clone();
+    background.repeat("registration", POLL_INTERVAL, move |request| {
+        let client = writer.clone();
+        let instance = Instance::for_service(&name, number * PER_SERVICE + request % PER_SERVICE);
         async move {
             let _failed = client.register(1, &instance, TTL).await;
         }
     });
+
     let client = client.clone();
     background.repeat("lookup", POLL_INTERVAL, move |_| {
-        let (client, service) = (client.clone(), service.clone());
+        let client = client.clone();
+        let service = service.clone();
         async move {
             let _failed = client.lookup(2, &service).await;
         }

@@ -27,6 +27,23 @@ const WARM_UP: Duration = Duration::from_millis(200);
 const STABLE_TIME: Duration = Duration::from_millis(3_500);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
+/// How the leader fails.
+#[derive(Clone, Copy)]
+enum Fault {
+    Kill,
+    Freeze,
+}
+
+impl Fault {
+    /// Returns the label that this fault's results are recorded under.
+    fn case(self) -> &'static str {
+        match self {
+            Self::Kill => KILLED,
+            Self::Freeze => FROZEN,
+        }
+    }
+}
+
 /// A completed write.
 #[derive(Clone, Copy)]
 struct Write {
@@ -38,14 +55,16 @@ struct Write {
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let mut cluster = trial.start(3).await?;
     for round in 0..trial.profile.failovers {
-        for case in [KILLED, FROZEN] {
+        for fault in [Fault::Kill, Fault::Freeze] {
+            let case = fault.case();
             let (leader, _) = cluster.leader().await?;
             let prefix = format!("{}-{round}", case.replace(' ', "-"));
-            let recovery = measure_failover(&mut cluster, leader, case, &prefix).await?;
+            let recovery = measure_failover(&mut cluster, leader, fault, &prefix).await?;
             trial.record(case, RECOVERY, recovery.as_secs_f64());
-            match case {
-                KILLED => cluster.restart(leader)?,
-                _ => cluster.servers[leader].resume()?,
+
+            match fault {
+                Fault::Kill => cluster.restart(leader)?,
+                Fault::Freeze => cluster.servers[leader].resume()?,
             }
             wait_until_writable(&cluster, leader).await?;
         }
@@ -56,7 +75,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
 async fn measure_failover(
     cluster: &mut Cluster<'_>,
     leader: usize,
-    case: &str,
+    fault: Fault,
     prefix: &str,
 ) -> Result<Duration> {
     let mut options = cluster.connection_options(2);
@@ -68,25 +87,29 @@ async fn measure_failover(
         in_flight: JoinSet::new(),
         completed: Vec::new(),
     };
-    let started_at = Instant::now();
+
+    let warmup_started_at = Instant::now();
     writes
-        .send_until(|_| started_at.elapsed() >= WARM_UP)
+        .send_until(|_| warmup_started_at.elapsed() >= WARM_UP)
         .await?;
+
     let started_at = Instant::now();
-    match case {
-        KILLED => cluster.servers[leader].kill(),
-        _ => cluster.servers[leader].freeze()?,
+    match fault {
+        Fault::Kill => cluster.servers[leader].kill(),
+        Fault::Freeze => cluster.servers[leader].freeze()?,
     }
     let failed_at = Instant::now();
+
     let is_over = |writes: &[Write]| {
         let recovered_at = find_recovery_time(failed_at, writes);
         recovered_at.is_some_and(|at| at.elapsed() >= STABLE_TIME)
             || started_at.elapsed() > RECOVERY_TIMEOUT
     };
     writes.send_until(is_over).await?;
+
     let recovered_at = find_recovery_time(failed_at, &writes.completed);
     let recovered_at = recovered_at.ok_or_else(|| {
-        let what = format!("writes to resume ({case})");
+        let what = format!("writes to resume ({})", fault.case());
         Error::Timeout(what, RECOVERY_TIMEOUT)
     })?;
     Ok(recovered_at - started_at)
@@ -135,12 +158,13 @@ impl Writes {
 ///
 /// Writes sent before the leader failure at `failed_at` are ignored.
 fn find_recovery_time(failed_at: Instant, writes: &[Write]) -> Option<Instant> {
-    let after = || writes.iter().filter(|write| write.started_at >= failed_at);
-    let failures = after().filter(|write| !write.has_succeeded);
+    let later_writes = || writes.iter().filter(|write| write.started_at >= failed_at);
+    let failures = later_writes().filter(|write| !write.has_succeeded);
     let last_failure = failures.map(|write| write.started_at).max();
-    let successes = after().filter(|write| write.has_succeeded);
-    let lasting = successes.filter(|write| last_failure.is_none_or(|at| write.started_at >= at));
-    lasting.map(|write| write.completed_at).min()
+    let successes = later_writes().filter(|write| write.has_succeeded);
+    let lasting_successes =
+        successes.filter(|write| last_failure.is_none_or(|at| write.started_at >= at));
+    lasting_successes.map(|write| write.completed_at).min()
 }
 
 async fn wait_until_writable(cluster: &Cluster<'_>, server: usize) -> Result<()> {

@@ -6,7 +6,7 @@ use futures_util::future::try_join_all;
 use tokio::task::JoinSet;
 
 use super::register::{CONNECTIONS, TTL, register_all};
-use super::{RATE, Trial, replicas};
+use super::{RATE, Trial, format_replicas};
 use crate::backends::{Client, Cluster, KeepaliveStream, Lease};
 use crate::error::{Error, Result};
 use crate::fixtures::Instance;
@@ -20,27 +20,32 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
     let client = cluster.connect(CONNECTIONS).await?;
     let instances = (0..trial.profile.leases).map(|number| Instance::new("keepalive", number));
     let leases = register_all(&client, instances, TTL).await?;
-    let (case, duration) = (replicas(servers), trial.profile.duration);
+    let case = format_replicas(servers);
+    let duration = trial.profile.duration;
 
     let streams = open(&*client, &leases, STREAMS).await?;
     let log_before = log_index(&cluster).await?;
-    let (cpu_before, started_at) = (cluster.cpu(), Instant::now());
+    let cpu_before = cluster.cpu();
+    let started_at = Instant::now();
+
     let mut tasks = JoinSet::new();
     for mut stream in streams {
-        let count = leases.len().div_ceil(STREAMS);
+        let leases_per_stream = leases.len().div_ceil(STREAMS);
         tasks.spawn(async move {
             let mut renewals = 0;
             while started_at.elapsed() < duration {
                 stream.renew_all().await?;
-                renewals += count;
+                renewals += leases_per_stream;
             }
             Ok::<_, Error>(renewals)
         });
     }
+
     let mut renewals = 0;
     while let Some(result) = tasks.join_next().await {
         renewals += result.map_err(Error::other("join a keepalive task"))??;
     }
+
     let renewals = renewals as f64;
     trial.record(&case, RATE, renewals / started_at.elapsed().as_secs_f64());
     let cpu = cluster.cpu().saturating_sub(cpu_before).as_secs_f64();

@@ -66,7 +66,7 @@ fn measure(services: usize) -> SetupResult<Duration> {
     let mut added_cpu = Duration::ZERO;
     for period in 1..=WARMUP_PERIODS + MEASURED_PERIODS {
         let now = Timestamp::from_millis(period * PERIOD_MS);
-        let started = thread_cpu();
+        let cpu_before = thread_cpu();
         recent_history.expire(now);
         for service in registry.services() {
             recent_history.record(
@@ -81,11 +81,11 @@ fn measure(services: usize) -> SetupResult<Duration> {
         }
 
         evaluate(&registry, &requests, Some(&recent_history), now);
-        let cpu_with_windows = thread_cpu().saturating_sub(started);
+        let cpu_with_windows = thread_cpu().saturating_sub(cpu_before);
 
-        let started = thread_cpu();
+        let cpu_before = thread_cpu();
         evaluate(&registry, &requests, None, now);
-        let baseline_cpu = thread_cpu().saturating_sub(started);
+        let baseline_cpu = thread_cpu().saturating_sub(cpu_before);
         added_cpu += cpu_with_windows.saturating_sub(baseline_cpu);
     }
     Ok(added_cpu)
@@ -99,8 +99,8 @@ fn evaluate(
 ) {
     for service in registry.services() {
         let Some(view) = service.view() else { continue };
-        let long = recent_history.map_or_else(LongWindows::default, |requests| {
-            requests.windows(service, now)
+        let long = recent_history.map_or_else(LongWindows::default, |history| {
+            history.windows(service, now)
         });
         let evidence = Evidence {
             view: &view,

@@ -17,22 +17,27 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let cluster = trial.start(1).await?;
     let options = cluster.connection_options(CONNECTIONS);
     let client = cluster.connect_with(&options).await?;
+
     let instances = (0..INSTANCES).map(|number| Instance::for_service(SERVICE, number));
     register_all(&client, instances, TTL).await?;
-    let found = client.lookup(0, SERVICE).await?.instance_count()?;
-    if found != INSTANCES {
-        let message = format!("a lookup found {found} of {INSTANCES} instances");
+    let count = client.lookup(0, SERVICE).await?.instance_count()?;
+    if count != INSTANCES {
+        let message = format!("a lookup found {count} of {INSTANCES} instances");
         return Err(Error::Other(message));
     }
+
     let lookup = move |worker: usize, _: usize| {
         let client = client.clone();
         async move { client.lookup(worker, SERVICE).await.map(drop) }
     };
     let duration = trial.profile.duration;
-    closed_loop(&cluster, IN_FLIGHT, duration / 5, lookup.clone()).await?;
-    let before = options.received.load(Relaxed);
+    let warmup = duration / 5;
+    closed_loop(&cluster, IN_FLIGHT, warmup, lookup.clone()).await?;
+
+    let received_before = options.received.load(Relaxed);
     let result = closed_loop(&cluster, IN_FLIGHT, duration, lookup).await?;
-    let received = options.received.load(Relaxed) - before;
+    let received = options.received.load(Relaxed) - received_before;
+
     trial.record_loop(CASE, &result, 1);
     let bytes = received as f64 / result.requests as f64;
     trial.record(CASE, "response size (B)", bytes);

@@ -24,16 +24,17 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let mut cluster = trial.start(1).await?;
     let count = trial.profile.instances;
     let case = format!("{count} instances");
-    let before = wait_for_stable_memory(&cluster).await;
+
+    let previous_bytes = wait_for_stable_memory(&cluster).await;
     let client = cluster.connect(CONNECTIONS).await?;
     let instances = (0..count).map(|number| Instance::new("memory", number));
     register_all(&client, instances, TTL).await?;
-    let used = wait_for_stable_memory(&cluster)
+    let added_bytes = wait_for_stable_memory(&cluster)
         .await
-        .saturating_sub(before);
+        .saturating_sub(previous_bytes);
     // A crashed server reports zero memory, which would satisfy any bound.
-    cluster.servers[0].check()?;
-    trial.record(&case, PER_INSTANCE, used as f64 / count as f64);
+    cluster.servers[0].check_running()?;
+    trial.record(&case, PER_INSTANCE, added_bytes as f64 / count as f64);
 
     let last_service = service_name("memory", count / PER_SERVICE - 1);
     drop(client);
@@ -55,14 +56,16 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
 
 async fn wait_for_stable_memory(cluster: &Cluster<'_>) -> u64 {
     let started_at = Instant::now();
-    let mut before = cluster.memory();
+    let mut previous_bytes = cluster.memory();
     loop {
         sleep(STABLE_TIME).await;
         let current_bytes = cluster.memory();
-        if current_bytes.abs_diff(before) < STABLE_BYTES || started_at.elapsed() > STABLE_TIMEOUT {
+        if current_bytes.abs_diff(previous_bytes) < STABLE_BYTES
+            || started_at.elapsed() > STABLE_TIMEOUT
+        {
             return current_bytes;
         }
-        before = current_bytes;
+        previous_bytes = current_bytes;
     }
 }
 
@@ -75,5 +78,5 @@ async fn has_all_instances(cluster: &Cluster<'_>, service: &str) -> bool {
             .await?
             .instance_count()
     };
-    lookup.await.is_ok_and(|found| found == PER_SERVICE)
+    lookup.await.is_ok_and(|count| count == PER_SERVICE)
 }

@@ -38,44 +38,62 @@ const IN_FLIGHT: [u64; 2] = [1, 64];
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let rounds = trial.profile.request_rounds;
     // `measure` calls `block_on`, which isn't allowed in an async task.
-    let measured = tokio::task::spawn_blocking(move || measure(rounds)).await;
-    for (case, metric, value) in measured.map_err(Error::other("measure picks"))?? {
-        trial.record(&case, metric, value);
+    let measurements = tokio::task::spawn_blocking(move || measure(rounds))
+        .await
+        .map_err(Error::other("measure picks"))??;
+    for measurement in measurements {
+        trial.record(&measurement.case, measurement.metric, measurement.value);
     }
     Ok(())
 }
 
-/// `(case, metric, value)` entries to record in the results.
-type Measurements = Vec<(String, &'static str, f64)>;
+/// A value to record in the results.
+struct Measurement {
+    case: String,
+    metric: &'static str,
+    value: f64,
+}
 
 /// Runs one round of picks and returns the mean CPU time per pick, in nanoseconds.
 type Timer = Box<dyn FnMut() -> f64>;
 
-fn measure(rounds: usize) -> Result<Measurements> {
-    let mut measured = Measurements::new();
+fn measure(rounds: usize) -> Result<Vec<Measurement>> {
+    let mut measurements = Vec::new();
+    let mut record = |case: &str, metric: &'static str, value: f64| {
+        measurements.push(Measurement {
+            case: case.to_owned(),
+            metric,
+            value,
+        });
+    };
+
     let requests = Requests::start()?;
     let mut request_nanos = f64::INFINITY;
     for in_flight in IN_FLIGHT {
-        let [channel, balancer, in_rollout] = requests.compare(in_flight, rounds)?;
+        let nanos = requests.compare(in_flight, rounds)?;
         let case = format!("gRPC, {in_flight} in flight");
-        measured.push((case.clone(), CHANNEL, channel / 1e3));
-        measured.push((case.clone(), BALANCER, balancer / 1e3));
-        measured.push((case, IN_ROLLOUT, in_rollout / 1e3));
+        record(&case, CHANNEL, nanos.channel / 1e3);
+        record(&case, BALANCER, nanos.balancer / 1e3);
+        record(&case, IN_ROLLOUT, nanos.in_rollout / 1e3);
         if in_flight == 1 {
-            request_nanos = balancer;
+            request_nanos = nanos.balancer;
         }
     }
 
     let http_requests = HttpRequests::start()?;
     for in_flight in IN_FLIGHT {
-        let [reqwest, balancer] = http_requests.compare(in_flight, rounds)?;
+        let nanos = http_requests.compare(in_flight, rounds)?;
         let case = format!("HTTP, {in_flight} in flight");
-        measured.push((case.clone(), REQWEST, reqwest / 1e3));
-        measured.push((case, BALANCER, balancer / 1e3));
+        record(&case, REQWEST, nanos.reqwest / 1e3);
+        record(&case, BALANCER, nanos.balancer / 1e3);
     }
 
-    let mut picks =
-        [pick(10)?, pick(1_000)?, pick_with_rules(1_000)?].map(|timer| (timer, Vec::new()));
+    let mut picks = [
+        pick_timer(10)?,
+        pick_timer(1_000)?,
+        pick_timer_with_rules(1_000)?,
+    ]
+    .map(|timer| (timer, Vec::new()));
     // Interleave the cases, since a VM's speed can change within seconds.
     for _ in 0..rounds {
         for (timer, times) in &mut picks {
@@ -83,30 +101,25 @@ fn measure(rounds: usize) -> Result<Measurements> {
         }
     }
     let [among_few, among_many, with_rules] = picks.map(|(_, times)| median(times));
-    let rows = [
-        (FEW, TIME, among_few),
-        (MANY, TIME, among_many),
-        (MANY, REQUEST_FRACTION, among_many * 100.0 / request_nanos),
-        (
-            MANY,
-            RULES_REQUEST_FRACTION,
-            with_rules * 100.0 / request_nanos,
-        ),
-    ];
-    measured.extend(rows.map(|(case, metric, value)| (case.to_owned(), metric, value)));
-    Ok(measured)
+
+    let percent_of_request = |nanos: f64| nanos * 100.0 / request_nanos;
+    record(FEW, TIME, among_few);
+    record(MANY, TIME, among_many);
+    record(MANY, REQUEST_FRACTION, percent_of_request(among_many));
+    record(MANY, RULES_REQUEST_FRACTION, percent_of_request(with_rules));
+    Ok(measurements)
 }
 
-fn pick(count: usize) -> Result<Timer> {
+fn pick_timer(count: usize) -> Result<Timer> {
     let endpoints = Endpoints::new(count, Vec::new()).map_err(Error::other("build a view"))?;
     Ok(timer(move || {
         black_box(endpoints.pick(None));
     }))
 }
 
-fn pick_with_rules(count: usize) -> Result<Timer> {
+fn pick_timer_with_rules(count: usize) -> Result<Timer> {
     let endpoints =
-        Endpoints::new(count, rules::sixteen()).map_err(Error::other("build a view"))?;
+        Endpoints::new(count, rules::worst_case()).map_err(Error::other("build a view"))?;
     let request = rules::unmatched_request().map_err(Error::other("build a request"))?;
     Ok(timer(move || {
         black_box(endpoints.pick(Some(black_box(&request))));

@@ -3,7 +3,6 @@
 //!
 //! Each watcher has its own connection.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use super::Trial;
@@ -25,23 +24,19 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let instances = (0..2).map(|number| Instance::for_service(SERVICE, number));
     register_all(&writer, instances, TTL).await?;
     let (leader, _) = cluster.leader().await?;
+
     let watchers_per_replica = trial.profile.watchers / REPLICAS;
     let addresses = cluster.addresses();
-    let mut open: Vec<Vec<Box<dyn Watcher>>> = Vec::new();
+    let mut original_watchers: Vec<Vec<Box<dyn Watcher>>> = Vec::new();
     for (index, address) in addresses.iter().enumerate() {
         let mut options = cluster.connection_options(watchers_per_replica);
         options.addresses = vec![*address];
         let client = cluster.connect_with(&options).await?;
-        open.push(
-            watchers::open(
-                &client,
-                &format!("watcher-{index}"),
-                SERVICE,
-                watchers_per_replica,
-            )
-            .await?,
-        );
+        let name = format!("watcher-{index}");
+        original_watchers
+            .push(watchers::open(&client, &name, SERVICE, watchers_per_replica).await?);
     }
+
     cluster.servers[leader].kill();
     let started_at = Instant::now();
     let mut options = cluster.connection_options(watchers_per_replica);
@@ -49,8 +44,9 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let client = cluster.connect_with(&options).await?;
     let name = format!("watcher-{leader}");
     let reconnected_watchers =
-        watchers::open(&Arc::clone(&client), &name, SERVICE, watchers_per_replica).await?;
+        watchers::open(&client, &name, SERVICE, watchers_per_replica).await?;
     trial.record(CASE, TIME, started_at.elapsed().as_secs_f64());
-    drop((open, reconnected_watchers));
+
+    drop((original_watchers, reconnected_watchers));
     Ok(())
 }

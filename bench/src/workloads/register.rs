@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::{Trial, replicas};
+use super::{Trial, format_replicas};
 use crate::backends::{Client, Lease};
 use crate::closed_loop::closed_loop;
 use crate::error::Result;
@@ -15,6 +15,7 @@ pub(super) const CONNECTIONS: usize = 8;
 /// Longer than a run, so that no lease expires.
 pub(super) const TTL: Duration = Duration::from_secs(600);
 const IN_FLIGHT: [usize; 3] = [1, 64, 512];
+const WARMUP_IN_FLIGHT: usize = 64;
 /// Concurrency for batch registrations.
 const BATCHES_IN_FLIGHT: usize = 8;
 /// Concurrency for [`register_all`].
@@ -24,26 +25,30 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
     let cluster = trial.start(servers).await?;
     let client = cluster.connect(CONNECTIONS).await?;
     let duration = trial.profile.duration;
+
     let register_one = |prefix: String| {
         let client = client.clone();
         move |worker: usize, number: usize| {
-            let (client, instance) = (client.clone(), Instance::new(&prefix, number));
+            let client = client.clone();
+            let instance = Instance::new(&prefix, number);
             async move { client.register(worker, &instance, TTL).await.map(drop) }
         }
     };
     closed_loop(
         &cluster,
-        64,
+        WARMUP_IN_FLIGHT,
         duration / 5,
         register_one("warm-up".to_owned()),
     )
     .await?;
+
     for in_flight in IN_FLIGHT {
         let request = register_one(format!("one-{in_flight}"));
         let result = closed_loop(&cluster, in_flight, duration, request).await?;
-        let case = format!("{}, {in_flight} in flight", replicas(servers));
+        let case = format!("{}, {in_flight} in flight", format_replicas(servers));
         trial.record_loop(&case, &result, 1);
     }
+
     let register_batch = move |worker: usize, number: usize| {
         let numbers = number * PER_SERVICE..(number + 1) * PER_SERVICE;
         let instances: Vec<_> = numbers.map(|index| Instance::new("many", index)).collect();
@@ -51,7 +56,7 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
         async move { client.register_batch(worker, &instances, TTL).await }
     };
     let result = closed_loop(&cluster, BATCHES_IN_FLIGHT, duration, register_batch).await?;
-    let case = format!("{}, batches of {PER_SERVICE}", replicas(servers));
+    let case = format!("{}, batches of {PER_SERVICE}", format_replicas(servers));
     trial.record_loop(&case, &result, PER_SERVICE);
     Ok(())
 }

@@ -61,6 +61,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     // Warm up until callers have their first views and every instance has request totals.
     sleep(profile.rollout_duration / 6).await;
     let baseline_cpu = measure_leader_cpu(&cluster, profile.rollout_duration / 3).await?;
+
     for service in &services {
         start(&mut client, service, profile.rollout_step).await?;
     }
@@ -90,9 +91,11 @@ async fn register(client: &dyn Client, services: &[Service]) -> Result<()> {
         }
         Ok(())
     };
-    let registered = stream::iter(0..services.len()).map(register);
-    let registered = registered.buffer_unordered(SETUP_IN_FLIGHT);
-    registered.try_collect().await
+    stream::iter(0..services.len())
+        .map(register)
+        .buffer_unordered(SETUP_IN_FLIGHT)
+        .try_collect()
+        .await
 }
 
 /// Starts a rollout at its bake step, which is the longest and most expensive to analyze.
@@ -113,8 +116,11 @@ async fn start(
         }),
         ..StartRolloutRequest::default()
     };
-    let started = client.start_rollout(request).await;
-    started.map(drop).map_err(Error::call("start a rollout"))
+    client
+        .start_rollout(request)
+        .await
+        .map(drop)
+        .map_err(Error::call("start a rollout"))
 }
 
 /// Waits until every rollout has analyzed some traffic. Fails if one isn't progressing, since that
@@ -138,14 +144,17 @@ async fn wait_until_analyzed(
 
 async fn is_analyzed(client: &mut RolloutsClient<Channel>, service: &str) -> Result<bool> {
     let key = Some(Key::Service(service.to_owned()));
-    let response = client.get_rollout(GetRolloutRequest { key }).await;
-    let response = response.map_err(Error::call("get a rollout"))?;
+    let response = client
+        .get_rollout(GetRolloutRequest { key })
+        .await
+        .map_err(Error::call("get a rollout"))?;
     let rollout = response.into_inner().rollout.unwrap_or_default();
     if rollout.state() != RolloutState::Progressing {
-        let (state, message) = (rollout.state(), &rollout.message);
-        let message = format!("the rollout of {service} is {state:?}: {message}");
+        let state = rollout.state();
+        let message = format!("the rollout of {service} is {state:?}: {}", rollout.message);
         return Err(Error::Other(message));
     }
+
     let mut analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
     Ok(analyses.any(|analysis| analysis.canary_requests > 0))
 }
@@ -154,11 +163,14 @@ async fn is_analyzed(client: &mut RolloutsClient<Channel>, service: &str) -> Res
 async fn measure_leader_cpu(cluster: &Cluster<'_>, duration: Duration) -> Result<f64> {
     let (leader, _) = cluster.leader().await?;
     let process = &cluster.servers[leader];
-    let (before, started_at) = (process.total_cpu()?, Instant::now());
+    let cpu_before = process.total_cpu()?;
+    let started_at = Instant::now();
     sleep(duration).await;
-    let used = process.total_cpu()?.saturating_sub(before);
-    let percent = 100.0 * used.as_secs_f64() / started_at.elapsed().as_secs_f64();
-    if cluster.leader().await?.0 != leader {
+    let cpu = process.total_cpu()?.saturating_sub(cpu_before);
+    let percent = 100.0 * cpu.as_secs_f64() / started_at.elapsed().as_secs_f64();
+
+    let (current_leader, _) = cluster.leader().await?;
+    if current_leader != leader {
         let message = "the leader changed during the measurement";
         return Err(Error::Other(message.to_owned()));
     }

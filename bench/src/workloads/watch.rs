@@ -44,7 +44,7 @@ impl Change {
     }
 }
 
-pub(super) async fn weights(mut trial: Trial<'_>) -> Result<()> {
+pub(super) async fn run_weight_changes(mut trial: Trial<'_>) -> Result<()> {
     let watchers = trial.profile.watchers;
     let case = Case {
         name: format!("{watchers} watchers"),
@@ -56,7 +56,7 @@ pub(super) async fn weights(mut trial: Trial<'_>) -> Result<()> {
 }
 
 /// Measures instance changes with `factor` times the profile's watcher count.
-pub(super) async fn instance(mut trial: Trial<'_>, factor: usize) -> Result<()> {
+pub(super) async fn run_instance_changes(mut trial: Trial<'_>, factor: usize) -> Result<()> {
     let watchers = trial.profile.watchers * factor;
     let case = Case {
         name: format!("{watchers} watchers"),
@@ -88,17 +88,19 @@ async fn measure(case: &Case, trial: &mut Trial<'_>) -> Result<()> {
     // The first change is an unmeasured warmup.
     changes.apply_and_time(1).await?;
 
-    let (cpu_before, received_before) = (cluster.cpu(), options.received.load(Relaxed));
+    let cpu_before = cluster.cpu();
+    let received_before = options.received.load(Relaxed);
     let mut propagation_ms = Vec::new();
     for number in 0..trial.profile.changes {
         sleep(case.change.pause()).await;
         propagation_ms.push(changes.apply_and_time(number + 2).await?);
     }
+
     let count = f64::from(trial.profile.changes);
     let cpu = cluster.cpu().saturating_sub(cpu_before).as_secs_f64() * 1e3;
     let received = (options.received.load(Relaxed) - received_before) as f64;
-    let memory = cluster.memory();
-    let memory = memory.saturating_sub(memory_before) as f64;
+    let memory = cluster.memory().saturating_sub(memory_before) as f64;
+
     trial.record(&case.name, LAST_WATCHER, median(&mut propagation_ms));
     trial.record(&case.name, CPU, cpu / count);
     let watchers = case.watchers as f64;
@@ -124,13 +126,16 @@ impl Changes<'_> {
     /// Makes change `number`, counting from 1, and returns the milliseconds it took to reach every
     /// watcher. Weight changes also wait for all acks.
     async fn apply_and_time(&mut self, number: u32) -> Result<f64> {
-        let (case, client, service) = (self.case, &self.client, &self.service);
+        let case = self.case;
+        let client = &self.client;
+        let service = &self.service;
         let started_at = Instant::now();
-        let arrived = async {
+
+        let propagation = async {
             self.watchers.wait_for_changes(number.into()).await?;
             Ok(started_at.elapsed().as_secs_f64() * 1e3)
         };
-        let acknowledged = async {
+        let write = async {
             if case.change == Change::Instance {
                 let mut instance = Instance::for_service(service, 0);
                 instance.pod = pod_name(service, case.instances + number as usize);
@@ -139,10 +144,11 @@ impl Changes<'_> {
             let revision = client.shift(service, number).await?;
             match client.wait_for_acks(service, revision).await {
                 Err(Error::Unsupported) => Ok(()),
-                acknowledged => acknowledged,
+                result => result,
             }
         };
-        let (arrived, ()) = tokio::try_join!(arrived, acknowledged)?;
-        Ok(arrived)
+
+        let (propagation_ms, ()) = tokio::try_join!(propagation, write)?;
+        Ok(propagation_ms)
     }
 }

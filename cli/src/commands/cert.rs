@@ -181,8 +181,10 @@ fn issue_to_directory(args: &IssueArgs, output: Output) -> Result<(), CliError> 
 
     // Hold the output directory open, so that another user can't substitute a different directory
     // between `check_replacement` and the write.
-    let open = OpenDirectory::open(&args.out).ok();
-    let out = open.as_ref().map_or(&*args.out, OpenDirectory::path);
+    let open_directory = OpenDirectory::open(&args.out).ok();
+    let out = open_directory
+        .as_ref()
+        .map_or(&*args.out, OpenDirectory::path);
     let previous_lifetime = check_replacement(args, out, &authority)?;
 
     let lifetime = args
@@ -229,11 +231,10 @@ fn check_replacement(
         return Ok(None);
     };
     let previous = credentials.current();
-    let previous_role = RoleMapping::builtin(previous.identity());
-    if previous_role
-        .as_ref()
-        .is_some_and(|role| *role != args.role)
-    {
+    let Some(previous_role) = RoleMapping::builtin(previous.identity()) else {
+        return Ok(None);
+    };
+    if previous_role != args.role {
         let message = format!(
             "{directory} already contains a certificate for {}",
             previous.identity()
@@ -243,7 +244,7 @@ fn check_replacement(
     }
 
     let lifetime = Duration::from_secs(previous.certificate().lifetime());
-    Ok(previous_role.is_some().then_some(lifetime))
+    Ok(Some(lifetime))
 }
 
 fn generate_cluster_certificates(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
@@ -257,13 +258,13 @@ fn generate_cluster_certificates(args: &ClusterArgs, output: Output) -> Result<(
         .hint("to issue more certificates from an existing CA, use `trimtab cert issue`")
     })?;
 
-    let mut written = Vec::new();
+    let mut certificates = Vec::new();
     let mut write_certificate =
         |name: String, role: &Role, hosts: &[String]| -> Result<(), CliError> {
             let directory = args.out.join(name);
             let issued = issue(&authority, role, hosts, args.lifetime)?;
             issued.write(&directory).map_err(write_error(&directory))?;
-            written.push(describe(&directory)?);
+            certificates.push(describe(&directory)?);
             Ok(())
         };
 
@@ -274,19 +275,19 @@ fn generate_cluster_certificates(args: &ClusterArgs, output: Output) -> Result<(
     let operator = Role::Operator(user_name().into());
     write_certificate(operator.to_string().replace('/', "-"), &operator, &[])?;
 
-    output.result(&written, |written| {
+    output.result(&certificates, |certificates| {
         let mut text = format!(
             "{}: CA. Back it up, and keep its key off the replicas\n",
             ca.display()
         );
-        for certificate in written {
+        for certificate in certificates {
             let role = certificate.role.as_deref().unwrap_or_default();
             text.push_str(&format!(
                 "{}: {role}, expires {}\n",
                 certificate.directory, certificate.expires_at
             ));
         }
-        let operator_directory = written
+        let operator_directory = certificates
             .last()
             .map_or("", |certificate| &certificate.directory);
         text + &format!(

@@ -185,7 +185,7 @@ async fn check_service(
     checks.extend(service::check_alarms(std::slice::from_ref(&status)));
     checks.extend(service::check_queries(admin, name).await?);
 
-    report.metrics = metrics.found();
+    report.metrics = metrics.into_response();
     if args.instance.is_none()
         && let Some(inspected) = &report.metrics
     {

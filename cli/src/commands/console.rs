@@ -118,7 +118,7 @@ pub(crate) async fn start(
 
 /// Opens `url` in the user's browser. Errors can be ignored, since the URL is also printed.
 async fn open_browser(url: String) -> io::Result<()> {
-    let has_display = ["DISPLAY", "WAYLAND_DISPLAY"].map(env::var_os) != [None, None];
+    let has_display = env::var_os("DISPLAY").is_some() || env::var_os("WAYLAND_DISPLAY").is_some();
     let opener = match env::consts::OS {
         "macos" => "open",
         "windows" => "explorer",

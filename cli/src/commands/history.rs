@@ -6,7 +6,7 @@ use trimtab_proto::v1::{ChangeKind, RouteChange};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::format::{author, format_age};
-use crate::output::route::before_and_after;
+use crate::output::route::summarize_change;
 use crate::output::table::{PLACEHOLDER, PLAIN, wrapped};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -44,10 +44,13 @@ fn render_history(changes: &[RouteChange], uses_tls: bool) -> String {
         .unwrap_or_default();
 
     let entry = |change: &RouteChange| {
-        let description = match before_and_after(change) {
-            _ if !change.subject.is_empty() => change.subject.clone(),
-            (before, after) if before == PLACEHOLDER => after,
-            (before, after) => format!("{before} -> {after}"),
+        let summary = summarize_change(change);
+        let description = if !change.subject.is_empty() {
+            change.subject.clone()
+        } else if summary.before == PLACEHOLDER {
+            summary.after
+        } else {
+            format!("{} -> {}", summary.before, summary.after)
         };
         let description = format!("{}: {description}", format_kind(change));
         let when = format_age(change.at());

@@ -154,15 +154,15 @@ async fn warn_unsupported(context: &Context, service: &str) {
     context.output.warnings(&warnings);
 }
 
-fn format_unsupported_setting(found: &UnsupportedSetting) -> String {
+fn format_unsupported_setting(unsupported: &UnsupportedSetting) -> String {
     let UnsupportedSetting {
         setting,
         callers,
         kind,
         reason,
         ..
-    } = found;
-    let names = found.names.join(", ");
+    } = unsupported;
+    let names = unsupported.names.join(", ");
     format!("{setting} is not supported by {kind}: {reason}. Affected callers ({callers}): {names}")
 }
 

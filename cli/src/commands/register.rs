@@ -1,11 +1,12 @@
 //! `trimtab register`: keeps an instance registered until Ctrl-C, for testing.
 
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
 use tokio::time::timeout;
-use trimtab_client::DRAIN_TIMEOUT;
+use trimtab_client::{DRAIN_TIMEOUT, Registration};
 
 use crate::actor::default_actor;
 use crate::args::GlobalArgs;
@@ -61,7 +62,7 @@ pub(crate) async fn run(
     global: &GlobalArgs,
     output: Output,
 ) -> Result<(), CliError> {
-    queue::start(output.is_json())?;
+    queue::start(output.format())?;
 
     let client = global.client(format!("trimtab register by {}", default_actor()))?;
     let builder = client.register(&args.service, &args.group, &args.address);
@@ -75,8 +76,7 @@ pub(crate) async fn run(
         instance = instance.startup_timeout(startup_timeout);
     }
 
-    let starting = instance.start();
-    tokio::pin!(starting);
+    let mut starting = pin!(instance.start());
     let registration = match timeout(STARTUP_WARNING_DELAY, &mut starting).await {
         Ok(started) => started?,
         Err(_) => {
@@ -85,8 +85,7 @@ pub(crate) async fn run(
         }
     };
 
-    let stopped = shutdown_requested()?;
-    tokio::pin!(stopped);
+    let stopped = pin!(shutdown_requested()?);
 
     let registered = Registered {
         service: &args.service,
@@ -104,18 +103,42 @@ pub(crate) async fn run(
         output.note("sending keepalives; press Ctrl-C to deregister");
     }
 
+    report_until_shutdown(&registration, &args.service, stopped, output).await;
+
+    let wait = global.timeout.unwrap_or(DRAIN_TIMEOUT);
+    let drained = registration.drain(wait).await?;
+    if !drained.complete {
+        output.warn(&format!(
+            "deregistered after {} without an ack from these callers: {}",
+            format_duration(wait),
+            drained.laggards.join(", ")
+        ));
+    }
+    Ok(())
+}
+
+/// Reports drains and registry outages until `stopped` resolves or the group is torn down.
+async fn report_until_shutdown(
+    registration: &Registration,
+    service: &str,
+    mut stopped: Pin<&mut impl Future<Output = ()>>,
+    output: Output,
+) {
     let mut is_unavailable = false;
     let mut is_drained = false;
     loop {
         tokio::select! {
             () = &mut stopped => break,
-            () = registration.shutdown_requested() => break output.note("the group is being torn down"),
+            () = registration.shutdown_requested() => {
+                output.note("the group is being torn down");
+                break;
+            }
             () = registration.drained_by_operator(), if !is_drained => {
                 is_drained = true;
                 output.warn(&format!(
                     "an operator has drained this instance, so it receives no new requests. To \
                      undo: trimtab instance undrain {} {}",
-                    args.service,
+                    service,
                     registration.id()
                 ));
             }
@@ -133,15 +156,4 @@ pub(crate) async fn run(
             }
         }
     }
-
-    let wait = global.timeout.unwrap_or(DRAIN_TIMEOUT);
-    let drained = registration.drain(wait).await?;
-    if !drained.complete {
-        output.warn(&format!(
-            "deregistered after {} without an ack from these callers: {}",
-            format_duration(wait),
-            drained.laggards.join(", ")
-        ));
-    }
-    Ok(())
 }

@@ -48,12 +48,12 @@ pub(crate) struct RerouteArgs {
 #[derive(Debug, Serialize)]
 struct Report {
     dry_run: bool,
-    services: Vec<Rerouted>,
+    services: Vec<Reroute>,
 }
 
 /// A service whose route needs to be updated.
 #[derive(Debug, Serialize)]
-struct Rerouted {
+struct Reroute {
     service: String,
     /// The weight of each group before the change, in basis points.
     weights: BTreeMap<String, u32>,
@@ -96,7 +96,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
         return Err(CliError::new(ErrorReason::NotReady, message).hint(hint));
     }
 
-    let mut services: Vec<Rerouted> = statuses.iter().filter_map(plan_reroute).collect();
+    let mut services: Vec<Reroute> = statuses.iter().filter_map(plan_reroute).collect();
     let change_result = change_all(args, context, &mut services).await;
 
     let report = Report {
@@ -114,7 +114,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     // Fail only after printing the report, which shows the services that did change.
     change_result?;
 
-    let is_unresolved = |rerouted: &&Rerouted| !matches!(rerouted.result, Outcome::Rerouted { .. });
+    let is_unresolved = |planned: &&Reroute| !matches!(planned.result, Outcome::Rerouted { .. });
     match report.services.iter().filter(is_unresolved).count() {
         0 => Ok(()),
         unresolved => Err(CliError::new(
@@ -145,7 +145,7 @@ async fn describe(
 async fn change_all(
     args: &RerouteArgs,
     context: &Context,
-    services: &mut [Rerouted],
+    services: &mut [Reroute],
 ) -> Result<(), CliError> {
     let mut result = Ok(());
     for planned in services {
@@ -167,7 +167,7 @@ async fn change_all(
 async fn change_route(
     args: &RerouteArgs,
     context: &Context,
-    planned: &Rerouted,
+    planned: &Reroute,
     new_route: &Route,
 ) -> Result<(), CliError> {
     let current = context.admin.route(&planned.service).await?;
@@ -201,7 +201,7 @@ async fn change_route(
 }
 
 /// Decides how to reroute a service, or returns `None` if its route needs no change.
-fn plan_reroute(status: &DescribeResponse) -> Option<Rerouted> {
+fn plan_reroute(status: &DescribeResponse) -> Option<Reroute> {
     let lost: Vec<&GroupStatus> = status.groups.iter().filter(|group| group.is_lost).collect();
     let is_current = lost.is_empty() && status.reported_route.is_none();
     if is_current || status.gone_for().is_some() {
@@ -225,7 +225,7 @@ fn plan_reroute(status: &DescribeResponse) -> Option<Rerouted> {
         switch_to_only_ready_group(status.route(), &ready)
     };
 
-    Some(Rerouted {
+    Some(Reroute {
         service: status.service.clone(),
         weights: status.route().weights_by_group(),
         ready,
@@ -265,16 +265,16 @@ fn can_serve(group: &GroupStatus) -> bool {
 fn render_report(report: &Report) -> String {
     let mut table = Table::new(&["SERVICE", "ROUTE", "READY", "RESULT"]);
     let mut choices = String::new();
-    for rerouted in &report.services {
+    for planned in &report.services {
         table.row([
-            rerouted.service.clone().into(),
-            rerouted.route.clone().into(),
-            ready_cell(&rerouted.ready),
-            result_cell(&rerouted.result, report.dry_run),
+            planned.service.clone().into(),
+            planned.route.clone().into(),
+            ready_cell(&planned.ready),
+            result_cell(&planned.result, report.dry_run),
         ]);
-        if rerouted.result == Outcome::MultipleReady {
-            for group in rerouted.ready.keys() {
-                choices.push_str(&format!("trimtab switch {} {group}\n", rerouted.service));
+        if planned.result == Outcome::MultipleReady {
+            for group in planned.ready.keys() {
+                choices.push_str(&format!("trimtab switch {} {group}\n", planned.service));
             }
         }
     }

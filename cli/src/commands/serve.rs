@@ -1,5 +1,6 @@
 //! `trimtab serve`: runs a registry replica.
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -72,6 +73,14 @@ struct Ready {
     http: Option<SocketAddr>,
 }
 
+/// Why a replica stopped, if not because of an error.
+#[derive(Debug, Clone, Copy)]
+enum StopReason {
+    ShutdownRequested,
+    /// The replica abandoned a newly created cluster, and must restart to rejoin an older one.
+    MustRejoin,
+}
+
 pub(crate) async fn run(
     command: &ServeCommand,
     global: &GlobalArgs,
@@ -98,19 +107,20 @@ pub(crate) async fn run(
         }
     });
 
-    while run_replica(config.clone(), stop.as_mut(), output).await? {}
-    Ok(())
+    loop {
+        match run_replica(config.clone(), stop.as_mut(), output).await? {
+            StopReason::ShutdownRequested => return Ok(()),
+            StopReason::MustRejoin => {}
+        }
+    }
 }
 
 /// Runs a replica until it stops.
-///
-/// Returns `true` if the replica must be restarted. That happens when it abandons a newly created
-/// cluster in order to rejoin an older cluster.
 async fn run_replica(
     config: Config,
     mut stop: Pin<&mut impl Future<Output = io::Result<()>>>,
     output: Output,
-) -> Result<bool, CliError> {
+) -> Result<StopReason, CliError> {
     let failed = |error: &dyn std::error::Error| {
         CliError::new(ErrorReason::Failed, format_with_causes(error))
     };
@@ -123,7 +133,7 @@ async fn run_replica(
         started = Node::start(config) => started.map_err(|error| failed(&error))?,
         stopped = stop.as_mut() => {
             stopped?;
-            return Ok(false);
+            return Ok(StopReason::ShutdownRequested);
         }
     };
 
@@ -138,17 +148,17 @@ async fn run_replica(
         http: listeners.http,
     };
 
-    let must_restart = tokio::select! {
-        failed = serve(&node, &ready, output) => failed.map(|()| false),
-        () = node.must_rejoin() => Ok(true),
-        stopped = stop => stopped.map(|()| false).map_err(CliError::from),
+    let stop_reason = tokio::select! {
+        result = serve(&node, &ready, output) => result.map(|never| match never {}),
+        () = node.must_rejoin() => Ok(StopReason::MustRejoin),
+        stopped = stop => stopped.map(|()| StopReason::ShutdownRequested).map_err(CliError::from),
     };
     node.shutdown().await;
-    must_restart
+    stop_reason
 }
 
 /// Announces when the replica is ready, then waits. Only returns if the replica fails.
-async fn serve(node: &Node, ready: &Ready, output: Output) -> Result<(), CliError> {
+async fn serve(node: &Node, ready: &Ready, output: Output) -> Result<Infallible, CliError> {
     let fatal = |reason: String| CliError::new(ErrorReason::Failed, reason);
     node.ready().await.map_err(fatal)?;
 

@@ -69,7 +69,7 @@ pub(crate) async fn run(args: &SnapshotArgs, context: &Context) -> Result<(), Cl
 /// Reads and verifies a snapshot from `path`, or from stdin if it's `-`.
 fn read_file(path: &Path) -> Result<SnapshotFile, CliError> {
     let read = if path == Path::new("-") {
-        SnapshotFile::read_from(io::stdin().lock(), 0, Path::new("stdin"))
+        SnapshotFile::read_from(io::stdin().lock(), None, Path::new("stdin"))
     } else {
         SnapshotFile::read(path)
     };

@@ -1,5 +1,7 @@
 //! `trimtab source`: manages the Kubernetes clusters and namespaces that provide instances.
 
+use std::fmt;
+
 use clap::{Args, Subcommand};
 use trimtab_admin::change::ChangeOptions;
 use trimtab_proto::link;
@@ -50,7 +52,7 @@ struct NamespaceArgs {
 
     /// A namespace such as kubernetes/shop, or a link such as link.west
     #[arg(value_name = "SOURCE/NAMESPACE", value_parser = parse_namespace)]
-    namespace: (String, String),
+    namespace: QualifiedNamespace,
 
     #[command(flatten)]
     change: SourceChangeArgs,
@@ -89,36 +91,45 @@ struct SourceChangeArgs {
     request_id: RequestIdArgs,
 }
 
-/// Parses `SOURCE/NAMESPACE` or a link's name into a `(source, namespace)` pair.
-fn parse_namespace(text: &str) -> Result<(String, String), &'static str> {
-    match text.split_once('/') {
-        Some((source, namespace)) => Ok((source.to_owned(), namespace.to_owned())),
-        None if text.starts_with(link::PREFIX) => Ok((text.to_owned(), link::NAMESPACE.to_owned())),
-        None => Err("expected SOURCE/NAMESPACE; see `trimtab source list`"),
+/// A namespace and the source that it belongs to.
+#[derive(Debug, Clone)]
+struct QualifiedNamespace {
+    source: String,
+    name: String,
+}
+
+/// Parses `SOURCE/NAMESPACE` or a link's name.
+fn parse_namespace(text: &str) -> Result<QualifiedNamespace, &'static str> {
+    let (source, name) = match text.split_once('/') {
+        Some(parts) => parts,
+        None if text.starts_with(link::PREFIX) => (text, link::NAMESPACE),
+        None => return Err("expected SOURCE/NAMESPACE; see `trimtab source list`"),
+    };
+    Ok(QualifiedNamespace {
+        source: source.to_owned(),
+        name: name.to_owned(),
+    })
+}
+
+impl fmt::Display for QualifiedNamespace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.source, self.name)
     }
 }
 
 impl NamespaceArgs {
-    fn message(&self) -> AllowedNamespace {
-        let (source, namespace) = self.namespace.clone();
+    fn to_proto(&self) -> AllowedNamespace {
         AllowedNamespace {
             service: self.service.clone(),
-            source,
-            namespace,
+            source: self.namespace.source.clone(),
+            namespace: self.namespace.name.clone(),
         }
-    }
-
-    fn name(&self) -> String {
-        format!("{}/{}", self.namespace.0, self.namespace.1)
     }
 }
 
 impl SourceChangeArgs {
-    fn options(&self, force: bool) -> ChangeOptions {
-        ChangeOptions {
-            force,
-            ..self.request_id.apply(self.record.options())
-        }
+    fn options(&self) -> ChangeOptions {
+        self.request_id.apply(self.record.options())
     }
 }
 
@@ -131,27 +142,31 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
                 .result(&admin.sources().await?, render_sources);
         }
         Command::Allow(args) => {
-            let options = args.change.options(false);
-            let response = admin.allow_source(&args.message(), &options).await;
+            let options = args.change.options();
+            let response = admin.allow_source(&args.to_proto(), &options).await;
             let subject = format!(
                 "{} is allowed to provide instances for {}",
-                args.name(),
-                args.service
+                args.namespace, args.service
             );
             (options, response, subject)
         }
         Command::Deny(DenyArgs { args, force }) => {
-            let options = args.change.options(*force);
-            let response = admin.deny_source(&args.message(), &options).await;
+            let options = ChangeOptions {
+                force: *force,
+                ..args.change.options()
+            };
+            let response = admin.deny_source(&args.to_proto(), &options).await;
             let subject = format!(
                 "{} is not allowed to provide instances for {}",
-                args.name(),
-                args.service
+                args.namespace, args.service
             );
             (options, response, subject)
         }
         Command::Remove(args) => {
-            let options = args.change.options(args.force);
+            let options = ChangeOptions {
+                force: args.force,
+                ..args.change.options()
+            };
             // An empty namespace, as in `SOURCE/`, usually comes from an unset shell variable. Keep
             // the slash in the source name, so that the mistake can't remove all of the source's
             // namespaces.

@@ -75,7 +75,7 @@ pub(crate) async fn run(args: &StatusArgs, context: &Context) -> Result<(), CliE
     let report = fetch(&context.admin).await?;
     context.output.result(&report, text)?;
 
-    let alarms = report.alarms();
+    let alarms = report.alarm_count();
     if args.check && alarms > 0 {
         let message = format!("alarms: {}", format_count(alarms as u64));
         return Err(CliError::new(ErrorReason::Alarm, message));
@@ -99,7 +99,7 @@ impl StatusReport {
     }
 
     /// Returns the number of alarms that make `--check` fail. Warnings don't count.
-    fn alarms(&self) -> usize {
+    fn alarm_count(&self) -> usize {
         let fails_check = |alarm: &&Alarm| alarm.severity() != Severity::Warning;
         match self {
             Self::Service(status) => status.alarms.iter().filter(fails_check).count(),

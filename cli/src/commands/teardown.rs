@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use trimtab_admin::change::{ChangeOptions, Teardown};
 use trimtab_client::Error;
 use trimtab_proto::eureka;
-use trimtab_proto::v1::{GroupState, InstanceDetail, TeardownResponse};
+use trimtab_proto::v1::{DescribeResponse, GroupState, InstanceDetail, TeardownResponse};
 use trimtab_registry::plural::pluralize;
 
 use crate::args::{ChangeArgs, duration, positive_duration};
@@ -93,8 +93,8 @@ pub(crate) struct TeardownArgs {
     change: ChangeArgs,
 }
 
-/// The state of the group's instances when the wait ended.
-#[derive(Debug, Serialize)]
+/// The state of the group's instances as of the latest poll.
+#[derive(Debug, Default, Serialize)]
 struct Retirement {
     complete: bool,
     elapsed_ms: f64,
@@ -152,9 +152,9 @@ async fn send_when_unused(
             Err(Error::NotReady(reason)) => reason,
             result => return result,
         };
-        if !should_wait
-            || context.remaining_wait_with_extra(extra_wait) < RETRY_INTERVAL + REQUEST_MARGIN
-        {
+        let has_time_to_retry =
+            context.remaining_wait_with_extra(extra_wait) >= RETRY_INTERVAL + REQUEST_MARGIN;
+        if !should_wait || !has_time_to_retry {
             return Err(Error::NotReady(reason));
         }
 
@@ -196,9 +196,7 @@ async fn wait_for_retirement(
     sent_at: Instant,
     time_to_accept: Duration,
 ) -> Result<Retirement, CliError> {
-    let mut remaining = Vec::new();
-    let mut complete = false;
-    let mut in_flight = 0;
+    let mut retirement = Retirement::default();
     let extra_wait = time_to_accept.saturating_add(args.end_streams_after.unwrap_or_default());
     let time_left = || context.remaining_wait_with_extra(extra_wait);
 
@@ -208,64 +206,71 @@ async fn wait_for_retirement(
             // the group would wrongly appear deleted.
             Ok(status) if status.possibly_stale => {}
             Ok(status) => {
-                // If a process manager restarts an instance after its group is removed, the group
-                // reappears as `TornDown`. Count such a group as gone.
-                let mut remaining_groups = status.groups;
-                remaining_groups.retain(|group| {
-                    groups.contains(&group.name) && group.state() != GroupState::TornDown
-                });
-
-                let is_gone = remaining_groups.is_empty();
-                let is_retiring = remaining_groups
-                    .iter()
-                    .all(|group| group.state() == GroupState::Retiring);
-                in_flight = remaining_groups.iter().map(|group| group.in_flight).sum();
-                remaining = status.instances;
-                remaining.retain(|detail| {
-                    remaining_groups
-                        .iter()
-                        .any(|group| group.name == detail.instance().group)
-                });
-
-                let has_passed = |time| sent_at.elapsed() >= time_to_accept.saturating_add(time);
-                let is_unused = in_flight == 0 || args.end_streams_after.is_some_and(has_passed);
-                let cannot_be_stopped = remaining
-                    .iter()
-                    .all(|detail| detail.origin.is_some() || is_eureka_instance(detail));
-                complete = is_gone || (is_retiring && cannot_be_stopped && is_unused);
+                let is_past_stream_deadline =
+                    args.end_streams_after.is_some() && sent_at.elapsed() >= extra_wait;
+                retirement.update(status, groups, is_past_stream_deadline);
             }
             // Tearing down the last group deletes the service.
             Err(Error::NotFound(_)) => {
-                complete = true;
-                remaining.clear();
+                retirement.complete = true;
+                retirement.remaining.clear();
             }
             Err(error) if error.is_transient() => {}
             Err(error) => return Err(error.into()),
         }
-        if complete || time_left().is_zero() {
+        if retirement.complete || time_left().is_zero() {
             break;
         }
 
         context.output.progress(&format!(
             "{} of {} still registered, {} in flight, after {}",
-            pluralize(remaining.len(), "instance"),
+            pluralize(retirement.remaining.len(), "instance"),
             groups.join(" + "),
-            pluralize(format_count(in_flight), "request"),
+            pluralize(format_count(retirement.in_flight), "request"),
             format_duration(sent_at.elapsed())
         ));
         sleep(POLL_INTERVAL.min(time_left())).await;
     }
 
     context.output.clear_progress();
-    Ok(Retirement {
-        complete,
-        elapsed_ms: sent_at.elapsed().as_micros() as f64 / 1_000.0,
-        in_flight,
-        remaining,
-    })
+    retirement.elapsed_ms = sent_at.elapsed().as_micros() as f64 / 1_000.0;
+    Ok(retirement)
 }
 
 impl Retirement {
+    /// Records what remains of `groups`, and whether there is anything left to wait for.
+    fn update(
+        &mut self,
+        status: DescribeResponse,
+        groups: &[String],
+        is_past_stream_deadline: bool,
+    ) {
+        // If a process manager restarts an instance after its group is removed, the group reappears
+        // as `TornDown`. Count such a group as gone.
+        let mut remaining_groups = status.groups;
+        remaining_groups
+            .retain(|group| groups.contains(&group.name) && group.state() != GroupState::TornDown);
+
+        self.in_flight = remaining_groups.iter().map(|group| group.in_flight).sum();
+        self.remaining = status.instances;
+        self.remaining.retain(|detail| {
+            remaining_groups
+                .iter()
+                .any(|group| group.name == detail.instance().group)
+        });
+
+        let is_gone = remaining_groups.is_empty();
+        let is_retiring = remaining_groups
+            .iter()
+            .all(|group| group.state() == GroupState::Retiring);
+        let cannot_be_stopped = self
+            .remaining
+            .iter()
+            .all(|detail| detail.origin.is_some() || is_eureka_instance(detail));
+        let is_unused = self.in_flight == 0 || is_past_stream_deadline;
+        self.complete = is_gone || (is_retiring && cannot_be_stopped && is_unused);
+    }
+
     fn finish(&self, groups: &str, context: &Context) -> Result<(), CliError> {
         let elapsed = format_duration(Duration::from_micros((self.elapsed_ms * 1_000.0) as u64));
         if self.complete {

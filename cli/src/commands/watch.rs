@@ -64,7 +64,7 @@ fn format_event(event: &WatchEvent) -> String {
 }
 
 fn format_view(view: &ServiceView) -> String {
-    let ready: Vec<String> = view
+    let groups: Vec<String> = view
         .groups
         .iter()
         .map(|group| {
@@ -93,7 +93,7 @@ fn format_view(view: &ServiceView) -> String {
         view.revision,
         view.service,
         route_line(view.route()),
-        ready.join(", "),
+        groups.join(", "),
         policy.map_or(String::new(), |overrides| format!("; {overrides}"))
     )
 }

@@ -6,12 +6,14 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand, ValueEnum};
 
 use self::envoy::EnvoyArgs;
+use self::grpc::ClientTls;
 use self::servers::Servers;
 use self::tls::TlsFiles;
 use crate::actor;
 use crate::args::GlobalArgs;
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
+use crate::registration_args::NAME_BYTES_MAX;
 
 mod envoy;
 mod grpc;
@@ -94,7 +96,7 @@ struct Node<'a> {
 fn parse_part_of(text: &str) -> Result<String, &'static str> {
     let is_name = |name: &str| {
         let punctuation = ['.', '_', '-'];
-        (1..=63).contains(&name.len())
+        (1..=NAME_BYTES_MAX).contains(&name.len())
             && name.trim_matches(punctuation) == name
             && name.chars().all(|character| {
                 character.is_ascii_alphanumeric() || punctuation.contains(&character)
@@ -140,7 +142,11 @@ pub(crate) async fn run(
     let mut bootstrap = match args.reader {
         ClientKind::Grpc => {
             check_grpc_servers(&servers, tls.is_some(), context)?;
-            grpc::bootstrap(&node, &servers.target().await?, tls.as_ref(), tls.as_ref())
+            let client_tls = ClientTls {
+                to_registry: tls.as_ref(),
+                to_instances: tls.as_ref(),
+            };
+            grpc::bootstrap(&node, &servers.target().await?, client_tls)
         }
         ClientKind::Envoy => {
             if let Some(files) = &tls {
@@ -180,7 +186,7 @@ fn check_grpc_servers(
     uses_tls: bool,
     context: &Context,
 ) -> Result<(), CliError> {
-    if servers.0.len() <= 1 {
+    if servers.addresses.len() <= 1 {
         return Ok(());
     }
 
@@ -233,7 +239,12 @@ pub(crate) fn bootstrap_for_relay(
     };
     let target = format!("dns:///{relay}");
     let tls = TlsFiles::from_flags(global, None)?;
-    let mut bootstrap = grpc::bootstrap(&node, &target, None, tls.as_ref());
+    let client_tls = ClientTls {
+        to_registry: None,
+        to_instances: tls.as_ref(),
+    };
+
+    let mut bootstrap = grpc::bootstrap(&node, &target, client_tls);
     bootstrap["node"]["metadata"]["trimtab"]["part_of"] = part_of.into();
     Ok(bootstrap)
 }

@@ -16,6 +16,8 @@ use std::{mem, thread};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde_json::json;
 
+use crate::output::Format;
+
 /// Queue size at which new lines are dropped.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
 
@@ -29,13 +31,13 @@ static DROPPED_LINES: LazyLock<Arc<AtomicU64>> = LazyLock::new(Arc::default);
 
 /// Makes all subsequent output non-blocking. Must be called at most once.
 ///
-/// `is_json` selects the format of the warning about dropped lines.
+/// `format` applies to the warning about dropped lines.
 ///
 /// # Errors
 /// Fails if a writer thread can't be spawned.
-pub(crate) fn start(is_json: bool) -> io::Result<()> {
-    let _ = STDOUT.set(Queue::start(anstream::stdout(), is_json)?);
-    let _ = STDERR.set(Queue::start(anstream::stderr(), is_json)?);
+pub(crate) fn start(format: Format) -> io::Result<()> {
+    let _ = STDOUT.set(Queue::start(anstream::stdout(), format)?);
+    let _ = STDERR.set(Queue::start(anstream::stderr(), format)?);
     Ok(())
 }
 
@@ -75,12 +77,12 @@ struct Batch {
 }
 
 impl Queue {
-    fn start(stream: impl Write + Send + 'static, is_json: bool) -> io::Result<Arc<Queue>> {
+    fn start(stream: impl Write + Send + 'static, format: Format) -> io::Result<Arc<Queue>> {
         let queue = Arc::new(Queue::default());
         let shared = Arc::clone(&queue);
         thread::Builder::new()
             .name("trimtab-output".to_owned())
-            .spawn(move || shared.write_to(stream, is_json))?;
+            .spawn(move || shared.write_to(stream, format))?;
         Ok(queue)
     }
 
@@ -105,7 +107,7 @@ impl Queue {
     }
 
     /// Writes queued lines to `stream`. Never returns.
-    fn write_to(&self, mut stream: impl Write, is_json: bool) {
+    fn write_to(&self, mut stream: impl Write, format: Format) {
         // Write each line in a single call, so it doesn't interleave with other writers on the same
         // pipe.
         let mut write = |line: &[u8]| stream.write_all(line).and_then(|()| stream.flush());
@@ -120,7 +122,7 @@ impl Queue {
                 }
             }
             if unreported_drops > 0
-                && write(format_drop_warning(unreported_drops, is_json).as_bytes()).is_ok()
+                && write(format_drop_warning(unreported_drops, format).as_bytes()).is_ok()
             {
                 unreported_drops = 0;
             }
@@ -143,12 +145,11 @@ impl Queue {
     }
 }
 
-fn format_drop_warning(count: u64, is_json: bool) -> String {
+fn format_drop_warning(count: u64, format: Format) -> String {
     let warning = format!("output was blocked or unwritable; lines dropped: {count}");
-    if is_json {
-        format!("{}\n", json!({ "warning": warning, "dropped": count }))
-    } else {
-        format!("warning: {warning}\n")
+    match format {
+        Format::Table => format!("warning: {warning}\n"),
+        Format::Json => format!("{}\n", json!({ "warning": warning, "dropped": count })),
     }
 }
 
@@ -162,7 +163,7 @@ mod tests {
     fn each_line_for_a_blocked_stream_is_written_or_counted() {
         const LINES: u64 = 10_000;
         let (reader, writer) = io::pipe().unwrap();
-        let queue = Queue::start(writer, true).unwrap();
+        let queue = Queue::start(writer, Format::Json).unwrap();
         let line = format!("{}\n", json!({ "text": "x".repeat(1_000) }));
         for _ in 0..LINES {
             queue.push(line.as_bytes());

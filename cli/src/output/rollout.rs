@@ -70,25 +70,7 @@ pub(crate) fn state(rollout: &Rollout) -> String {
 
     match rollout.state() {
         RolloutState::Starting => "waiting to start".to_owned(),
-        RolloutState::Progressing
-            if is_at_starting_share(rollout) && !rollout.message.is_empty() =>
-        {
-            format!("baking {at}, NOT PASSED yet")
-        }
-        RolloutState::Progressing if is_at_starting_share(rollout) => match time_left(rollout) {
-            Duration::ZERO => format!("baking {at}"),
-            left => format!("baking {at}, {} left", format_seconds(left)),
-        },
-        RolloutState::Progressing => {
-            match share(rollout).zip(rollout.stepped_back_from_basis_points) {
-                Some((share, from)) => format!(
-                    "STEPPED BACK to {share} from {}",
-                    Percent::from_basis_points(from)
-                ),
-                None if !rollout.message.is_empty() => format!("waiting {at}"),
-                None => format!("{at}, {}", next_step(rollout)),
-            }
-        }
+        RolloutState::Progressing => format_progress(rollout, &at),
         RolloutState::Paused => format!("PAUSED {at}"),
         RolloutState::Held => format!("HELD {at}"),
         RolloutState::Completed => format!("COMPLETED after {elapsed}"),
@@ -103,6 +85,32 @@ pub(crate) fn state(rollout: &Rollout) -> String {
     }
 }
 
+/// Formats the state of a progressing rollout. `at` describes its share, such as "at 25%".
+fn format_progress(rollout: &Rollout, at: &str) -> String {
+    let is_waiting = !rollout.message.is_empty();
+
+    if is_at_starting_share(rollout) {
+        if is_waiting {
+            return format!("baking {at}, NOT PASSED yet");
+        }
+        return match time_left(rollout) {
+            Duration::ZERO => format!("baking {at}"),
+            remaining => format!("baking {at}, {} left", format_seconds(remaining)),
+        };
+    }
+
+    if let Some(share) = share(rollout)
+        && let Some(basis_points) = rollout.stepped_back_from_basis_points
+    {
+        let previous_share = Percent::from_basis_points(basis_points);
+        format!("STEPPED BACK to {share} from {previous_share}")
+    } else if is_waiting {
+        format!("waiting {at}")
+    } else {
+        format!("{at}, {}", format_next_step(rollout))
+    }
+}
+
 /// Returns the time between the rollout's start and its latest change.
 fn time_to_last_change(rollout: &Rollout) -> Option<Duration> {
     rollout
@@ -111,13 +119,13 @@ fn time_to_last_change(rollout: &Rollout) -> Option<Duration> {
         .ok()
 }
 
-fn next_step(rollout: &Rollout) -> String {
+fn format_next_step(rollout: &Rollout) -> String {
     let index = rollout.step.map_or(0, |step| step as usize + 1);
     let basis_points = rollout.plan().steps_basis_points.get(index);
     let next = Percent::from_basis_points(basis_points.copied().unwrap_or(TOTAL_BASIS_POINTS));
     match time_left(rollout) {
         Duration::ZERO => format!("next {next}"),
-        left => format!("next {next} in {}", format_seconds(left)),
+        remaining => format!("next {next} in {}", format_seconds(remaining)),
     }
 }
 

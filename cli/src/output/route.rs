@@ -18,6 +18,13 @@ pub(crate) struct Difference {
     pub(crate) after: String,
 }
 
+/// One-line descriptions of both sides of a change.
+#[derive(Debug)]
+pub(crate) struct ChangeSummary {
+    pub(crate) before: String,
+    pub(crate) after: String,
+}
+
 /// Returns the route's effective policy, with defaults filled in.
 pub(crate) fn policy(route: &Route) -> Policy {
     Policy::from(&route.policy.unwrap_or_default())
@@ -73,24 +80,27 @@ pub(crate) fn non_default_policy(route: &Route) -> Option<String> {
 /// Returns one-line summaries of the route before and after a change.
 ///
 /// Only the parts that differ are included. If nothing differs, both lines show the weights.
-pub(crate) fn before_and_after(change: &RouteChange) -> (String, String) {
+pub(crate) fn summarize_change(change: &RouteChange) -> ChangeSummary {
     let after = change.after();
     let Some(before) = &change.before else {
-        return (PLACEHOLDER.to_owned(), route_line(after));
+        return ChangeSummary {
+            before: PLACEHOLDER.to_owned(),
+            after: route_line(after),
+        };
     };
 
     let differences = differences(&policy(before), &policy(after));
-    let rules = rules::before_and_after(before, after);
+    let rule_change = rules::summarize_change(before, after);
 
     let mut old = Vec::new();
     let mut new = Vec::new();
-    if before.weights != after.weights || (differences.is_empty() && rules.is_none()) {
+    if before.weights != after.weights || (differences.is_empty() && rule_change.is_none()) {
         old.push(route_line(before));
         new.push(route_line(after));
     }
-    if let Some((old_rules, new_rules)) = rules {
-        old.push(old_rules);
-        new.push(new_rules);
+    if let Some(rule_change) = rule_change {
+        old.push(rule_change.before);
+        new.push(rule_change.after);
     }
     for Difference {
         setting,
@@ -102,7 +112,10 @@ pub(crate) fn before_and_after(change: &RouteChange) -> (String, String) {
         new.push(format!("{setting} {after}"));
     }
 
-    (old.join(", "), new.join(", "))
+    ChangeSummary {
+        before: old.join(", "),
+        after: new.join(", "),
+    }
 }
 
 /// Formats a route as one line: "v41 90%, v42 10%".
@@ -132,7 +145,7 @@ fn format_subset_size(size: Option<NonZeroU32>) -> String {
 fn duration_or_off(duration: Duration) -> String {
     match duration {
         Duration::ZERO => "off".to_owned(),
-        some => format_exact_duration(some),
+        _ => format_exact_duration(duration),
     }
 }
 

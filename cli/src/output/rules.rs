@@ -2,6 +2,7 @@
 
 use trimtab_proto::v1::{Route, RouteChange, Rule};
 
+use crate::output::route::ChangeSummary;
 use crate::output::table::{Cell, DIM, GOOD, NOTICE, PLACEHOLDER, PLAIN, Table, wrapped};
 
 /// Formats one line per rule, such as "rule 1: header x-tester=alice to v42".
@@ -14,7 +15,7 @@ pub(crate) fn lines(route: &Route) -> String {
 }
 
 /// Returns the rules that are in `route` but not in `other`.
-pub(crate) fn except<'a>(route: &'a Route, other: &'a Route) -> impl Iterator<Item = &'a Rule> {
+pub(crate) fn difference<'a>(route: &'a Route, other: &'a Route) -> impl Iterator<Item = &'a Rule> {
     route
         .rules
         .iter()
@@ -25,7 +26,7 @@ pub(crate) fn except<'a>(route: &'a Route, other: &'a Route) -> impl Iterator<It
 pub(crate) fn change_table(change: &RouteChange, before: &Route) -> String {
     let after = change.after();
     let mut table = Table::new(&["SERVICE", "RULE", ">BEFORE", ">AFTER"]);
-    for rule in after.rules.iter().chain(except(before, after)) {
+    for rule in after.rules.iter().chain(difference(before, after)) {
         let position = |route: &Route| route.rules.iter().position(|other| other == rule);
         let old = position(before);
         let new = position(after);
@@ -50,24 +51,31 @@ pub(crate) fn change_table(change: &RouteChange, before: &Route) -> String {
     table.render()
 }
 
-/// Returns descriptions of the changed rules as `(removed, added)`, or `None` if the rules are
-/// unchanged.
-pub(crate) fn before_and_after(before: &Route, after: &Route) -> Option<(String, String)> {
+/// Describes the removed and added rules, or returns `None` if the rules are unchanged.
+pub(crate) fn summarize_change(before: &Route, after: &Route) -> Option<ChangeSummary> {
     if before.rules == after.rules {
         return None;
     }
 
-    let only_in = |route, other| {
-        let rules: Vec<String> = except(route, other)
-            .map(|rule| format!("rule {rule}"))
-            .collect();
-        (!rules.is_empty()).then(|| rules.join(", "))
-    };
-    Some(match (only_in(before, after), only_in(after, before)) {
-        (None, None) => ("rules".to_owned(), "reordered rules".to_owned()),
-        (old, new) => {
-            let none = || "no such rule".to_owned();
-            (old.unwrap_or_else(none), new.unwrap_or_else(none))
-        }
+    let removed: Vec<&Rule> = difference(before, after).collect();
+    let added: Vec<&Rule> = difference(after, before).collect();
+    if removed.is_empty() && added.is_empty() {
+        return Some(ChangeSummary {
+            before: "rules".to_owned(),
+            after: "reordered rules".to_owned(),
+        });
+    }
+
+    Some(ChangeSummary {
+        before: format_list(&removed),
+        after: format_list(&added),
     })
+}
+
+fn format_list(rules: &[&Rule]) -> String {
+    if rules.is_empty() {
+        return "no such rule".to_owned();
+    }
+    let descriptions: Vec<String> = rules.iter().map(|rule| format!("rule {rule}")).collect();
+    descriptions.join(", ")
 }

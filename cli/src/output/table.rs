@@ -35,8 +35,14 @@ pub(crate) enum Align {
 /// A table whose columns are sized to fit their contents.
 #[derive(Debug)]
 pub(crate) struct Table {
-    columns: Vec<(String, Align)>,
+    columns: Vec<Column>,
     rows: Vec<Vec<Cell>>,
+}
+
+#[derive(Debug)]
+struct Column {
+    heading: String,
+    align: Align,
 }
 
 impl Cell {
@@ -60,8 +66,14 @@ impl Table {
         let columns = headings
             .iter()
             .map(|heading| match heading.strip_prefix('>') {
-                Some(heading) => (heading.to_owned(), Align::Right),
-                None => ((*heading).to_owned(), Align::Left),
+                Some(heading) => Column {
+                    heading: heading.to_owned(),
+                    align: Align::Right,
+                },
+                None => Column {
+                    heading: (*heading).to_owned(),
+                    align: Align::Left,
+                },
             });
         Self {
             columns: columns.collect(),
@@ -117,7 +129,7 @@ impl Table {
         let header: Vec<Cell> = self
             .columns
             .iter()
-            .map(|(heading, _)| Cell::styled(heading.clone(), HEADER))
+            .map(|column| Cell::styled(column.heading.clone(), HEADER))
             .collect();
         for row in std::iter::once(&header).chain(&self.rows) {
             self.render_row(row, &widths, &mut out);
@@ -126,7 +138,10 @@ impl Table {
     }
 
     fn width(&self, column: usize) -> usize {
-        let heading = self.columns.get(column).map(|(text, _)| text.as_str());
+        let heading = self
+            .columns
+            .get(column)
+            .map(|column| column.heading.as_str());
         let cells = self
             .rows
             .iter()
@@ -141,18 +156,17 @@ impl Table {
 
     fn render_row(&self, row: &[Cell], widths: &[usize], out: &mut String) {
         let last = row.iter().rposition(|cell| !cell.text.is_empty());
-        let used = last.map_or(0, |last| last + 1);
-        for (position, cell) in row.iter().take(used).enumerate() {
-            let (Some(&width), Some((_, align))) =
-                (widths.get(position), self.columns.get(position))
+        let cell_count = last.map_or(0, |last| last + 1);
+        for (position, cell) in row.iter().take(cell_count).enumerate() {
+            let (Some(&width), Some(column)) = (widths.get(position), self.columns.get(position))
             else {
                 break;
             };
 
             let padding = " ".repeat(width - cell.text.chars().count().min(width));
-            let (before, after) = match align {
+            let (before, after) = match column.align {
                 Align::Right => (padding.as_str(), ""),
-                Align::Left if position + 1 == used => ("", ""),
+                Align::Left if position + 1 == cell_count => ("", ""),
                 Align::Left => ("", padding.as_str()),
             };
             let gap = if position == 0 { "" } else { GAP };

@@ -60,8 +60,14 @@ pub struct AdminClient {
     pub(crate) on_retry: fn(&Error),
     /// Deadline shared by all requests.
     deadline: Option<Instant>,
-    /// Actor and reason recorded for membership changes and revocations.
-    pub(crate) author: (String, String),
+    pub(crate) author: Author,
+}
+
+/// The actor and reason recorded for membership changes and revocations.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Author {
+    pub(crate) actor: String,
+    pub(crate) reason: String,
 }
 
 impl AdminClient {
@@ -74,16 +80,20 @@ impl AdminClient {
             change_timeout: DEFAULT_TIMEOUT,
             on_retry: |_| {},
             deadline: None,
-            author: Default::default(),
+            author: Author::default(),
         }
     }
 
     /// Sets the actor and reason recorded for membership changes and revocations. For all other
     /// changes, set the actor and reason in [`ChangeOptions`].
+    ///
     /// The actor is limited to 128 bytes and the reason to 512.
     #[must_use]
     pub fn with_author(mut self, actor: &str, reason: &str) -> Self {
-        self.author = (actor.to_owned(), reason.to_owned());
+        self.author = Author {
+            actor: actor.to_owned(),
+            reason: reason.to_owned(),
+        };
         self
     }
 
@@ -113,6 +123,7 @@ impl AdminClient {
     }
 
     /// Sets a timeout that starts now and is shared by all requests.
+    ///
     /// Once the timeout expires, new requests fail with [`Error::DeadlineExceeded`]. The timeout
     /// doesn't interrupt [`acks`](Self::acks), a [`watch`](Self::watch) or a snapshot download in
     /// progress.

@@ -14,6 +14,7 @@ use trimtab_client::registry::{ReplicaChannel, Retry};
 
 impl AdminClient {
     /// Sends a change, retrying until a replica responds or the timeout expires.
+    ///
     /// All attempts share a request ID, so the change is applied at most once. Each attempt also
     /// carries the registry's revision from before the first attempt. If a stalled replica delivers
     /// an attempt late, the registry uses that revision to detect whether a newer request has

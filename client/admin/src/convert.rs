@@ -10,9 +10,9 @@ use crate::change::{
     ShiftTarget, Teardown, Undo,
 };
 
-/// Builds the wire options that all attempts at a change share. `started` is the registry's
+/// Builds the wire options that all attempts at a change share. `revision` is the registry's
 /// revision before the first attempt.
-pub(crate) fn options_to_wire(options: &ChangeOptions, started: u64) -> wire::ChangeOptions {
+pub(crate) fn options_to_wire(options: &ChangeOptions, revision: u64) -> wire::ChangeOptions {
     let random_id = || format!("{:032x}", rand::random::<u128>());
     wire::ChangeOptions {
         actor: options.actor.clone(),
@@ -21,7 +21,7 @@ pub(crate) fn options_to_wire(options: &ChangeOptions, started: u64) -> wire::Ch
         force: options.force,
         retry: options.retry,
         request_id: options.request_id.clone().unwrap_or_else(random_id),
-        started_at_revision: Some(started),
+        started_at_revision: Some(revision),
     }
 }
 
@@ -102,7 +102,7 @@ pub(crate) fn adjustment_to_wire(
     use wire::adjust_instance_request::Adjustment as Wire;
     let drain_for = match adjustment.adjustment {
         Adjustment::Drain(limit) => limit,
-        _ => None,
+        Adjustment::Undrain | Adjustment::Capacity(_) => None,
     };
     Ok(wire::AdjustInstanceRequest {
         service: adjustment.service.clone(),

@@ -6,6 +6,7 @@ use tokio::time::{Instant, sleep};
 use trimtab_proto::v1 as wire;
 
 use crate::AdminClient;
+use crate::admin_client::Author;
 use crate::stubs::cluster;
 use trimtab_client::Error;
 use trimtab_client::registry::Retry;
@@ -18,6 +19,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The wire value of an unset replica ID.
+const NO_REPLICA: u64 = 0;
+
 impl AdminClient {
     /// Adds the replica at `address` (`host:port`) as a learner.
     ///
@@ -28,7 +32,7 @@ impl AdminClient {
     /// Returns [`Error::Rejected`], with instructions, if the replica can't be added. See also the
     /// [common errors](AdminClient#errors).
     pub async fn add_replica(&self, address: &str) -> Result<wire::AddReplicaResponse, Error> {
-        let (actor, reason) = self.author.clone();
+        let Author { actor, reason } = self.author.clone();
         let request = wire::AddReplicaRequest {
             address: address.to_owned(),
             started_at_revision: Some(
@@ -63,8 +67,8 @@ impl AdminClient {
         id: u64,
         replacing: Option<u64>,
     ) -> Result<wire::PromoteReplicaResponse, Error> {
-        let replacing = replacing.unwrap_or(0);
-        let (actor, reason) = self.author.clone();
+        let replacing = replacing.unwrap_or(NO_REPLICA);
+        let Author { actor, reason } = self.author.clone();
         let request = wire::PromoteReplicaRequest {
             id,
             replacing,
@@ -105,7 +109,7 @@ impl AdminClient {
         id: u64,
         force: bool,
     ) -> Result<wire::RemoveReplicaResponse, Error> {
-        let (actor, reason) = self.author.clone();
+        let Author { actor, reason } = self.author.clone();
         let request = wire::RemoveReplicaRequest {
             id,
             force,
@@ -141,7 +145,7 @@ impl AdminClient {
         id: u64,
         address: Option<&str>,
     ) -> Result<wire::PromoteReplicaResponse, Error> {
-        let (actor, reason) = self.author.clone();
+        let Author { actor, reason } = self.author.clone();
         let request = wire::ReadmitReplicaRequest {
             id,
             address: address.unwrap_or_default().to_owned(),
@@ -197,13 +201,13 @@ impl AdminClient {
         &self,
         to: Option<u64>,
     ) -> Result<wire::TransferLeadershipResponse, Error> {
-        let to = to.unwrap_or(0);
+        let to = to.unwrap_or(NO_REPLICA);
         let request = wire::TransferLeadershipRequest { to };
         let timeout = self.remaining_timeout("TransferLeadership", MEMBERSHIP_TIMEOUT)?;
 
         // Without a target, a retry could transfer leadership twice.
         let retry = match to {
-            0 => Retry::OnlyIfNotSent,
+            NO_REPLICA => Retry::OnlyIfNotSent,
             _ => Retry::Idempotent,
         };
         self.cluster

@@ -5,7 +5,13 @@ use trimtab_client::registry::Retry;
 use trimtab_proto::v1 as wire;
 
 use crate::AdminClient;
+use crate::admin_client::Author;
 use crate::stubs::cluster;
+
+enum Action {
+    Revoke { force: bool },
+    Restore,
+}
 
 impl AdminClient {
     /// Revokes an identity, such as `spiffe://trimtab/service/cart`.
@@ -18,7 +24,8 @@ impl AdminClient {
     /// also fails if a service would be left with no ready instances. See also the [common
     /// errors](AdminClient#errors).
     pub async fn revoke(&self, identity: &str, force: bool) -> Result<wire::RevokeResponse, Error> {
-        self.update_revocation(identity, false, force).await
+        self.update_revocation(identity, Action::Revoke { force })
+            .await
     }
 
     /// Restores a revoked identity. Returns `false` if it wasn't revoked.
@@ -26,22 +33,22 @@ impl AdminClient {
     /// # Errors
     /// See the [common errors](AdminClient#errors).
     pub async fn restore(&self, identity: &str) -> Result<bool, Error> {
-        Ok(self.update_revocation(identity, true, false).await?.changed)
+        let response = self.update_revocation(identity, Action::Restore).await?;
+        Ok(response.changed)
     }
 
     async fn update_revocation(
         &self,
         identity: &str,
-        restore: bool,
-        force: bool,
+        action: Action,
     ) -> Result<wire::RevokeResponse, Error> {
-        let (actor, reason) = self.author.clone();
+        let Author { actor, reason } = self.author.clone();
         let request = wire::RevokeRequest {
             identity: identity.to_owned(),
-            restore,
+            restore: matches!(action, Action::Restore),
             actor,
             reason,
-            force,
+            force: matches!(action, Action::Revoke { force: true }),
             started_at_revision: Some(self.fetch_revision("Revoke", self.change_timeout).await?),
         };
 

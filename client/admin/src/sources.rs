@@ -7,6 +7,12 @@ use crate::AdminClient;
 use crate::change::ChangeOptions;
 use crate::stubs::sources;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Allow,
+    Deny,
+}
+
 impl AdminClient {
     /// Lists the sources that are connected or have instances, along with the allowed namespaces.
     ///
@@ -29,7 +35,7 @@ impl AdminClient {
         namespace: &wire::AllowedNamespace,
         options: &ChangeOptions,
     ) -> Result<wire::SourceChange, Error> {
-        self.update_namespace_access(namespace, false, options)
+        self.update_namespace_access(namespace, Access::Allow, options)
             .await
     }
 
@@ -43,7 +49,8 @@ impl AdminClient {
         namespace: &wire::AllowedNamespace,
         options: &ChangeOptions,
     ) -> Result<wire::SourceChange, Error> {
-        self.update_namespace_access(namespace, true, options).await
+        self.update_namespace_access(namespace, Access::Deny, options)
+            .await
     }
 
     /// Removes all of a source's instances, or only those in `namespace`.
@@ -73,7 +80,7 @@ impl AdminClient {
     async fn update_namespace_access(
         &self,
         namespace: &wire::AllowedNamespace,
-        deny: bool,
+        access: Access,
         options: &ChangeOptions,
     ) -> Result<wire::SourceChange, Error> {
         self.change("AllowSource", options, |channel, options| {
@@ -81,7 +88,7 @@ impl AdminClient {
                 service: namespace.service.clone(),
                 source: namespace.source.clone(),
                 namespace: namespace.namespace.clone(),
-                deny,
+                deny: access == Access::Deny,
                 options: Some(options),
             };
             async move { sources(channel).allow_source(request).await }

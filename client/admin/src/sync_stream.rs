@@ -67,5 +67,6 @@ impl SyncStream {
 
 fn send(requests: &mpsc::UnboundedSender<SyncRequest>, request: Request) {
     let request = Some(request);
-    let _has_ended = requests.send(SyncRequest { request });
+    // Sending only fails once the stream has closed, which `SyncStream::next` reports.
+    let _ = requests.send(SyncRequest { request });
 }

@@ -56,10 +56,10 @@ pub struct ServiceWatch {
     service: String,
     hello: wire::Hello,
     /// The state that `next` last returned.
-    known: KnownState,
+    last_state: KnownState,
     /// The last revision acknowledged with `confirm`, or 0 if none.
     acked_revision: u64,
-    /// The cluster that `known` came from, or 0 before the first connection.
+    /// The cluster that `last_state` came from, or 0 before the first connection.
     cluster_id: u64,
     stream: Option<OpenStream>,
     reconnect: Reconnect,
@@ -86,6 +86,13 @@ struct OpenStream {
     had_leader: bool,
 }
 
+/// The result of waiting for a message from a replica.
+enum Received {
+    Response(Box<wire::WatchResponse>),
+    /// This replica is unusable, so the watch should try another.
+    FailOver(DisconnectReason),
+}
+
 impl ServiceWatch {
     pub(crate) fn new(cluster: Replicas, timeout: Duration, service: String, name: String) -> Self {
         Self {
@@ -104,7 +111,7 @@ impl ServiceWatch {
                 secret: 0,
                 part_of: String::new(),
             },
-            known: KnownState::default(),
+            last_state: KnownState::default(),
             acked_revision: 0,
             cluster_id: 0,
             stream: None,
@@ -125,14 +132,14 @@ impl ServiceWatch {
 
     /// Returns the latest revision that [`Self::next`] has received, or 0 if there is none yet.
     pub fn revision(&self) -> u64 {
-        self.known.revision
+        self.last_state.revision
     }
 
     /// Acknowledges all changes up to `revision`, a value obtained from [`Self::revision`].
     pub fn confirm(&mut self, revision: u64) {
         // Revisions restart if the registry loses its data. Clamp the value so that a revision from
         // the old cluster can't acknowledge changes that this watch hasn't seen.
-        self.acked_revision = revision.min(self.known.revision);
+        self.acked_revision = revision.min(self.last_state.revision);
         if let Some(stream) = &self.stream {
             self.send_ack(stream);
         }
@@ -177,32 +184,38 @@ impl ServiceWatch {
             // Take the stream so that any error drops it. It's restored after a valid message.
             let stream = self.stream.take().ok_or(Error::Closed)?;
             match received? {
-                Ok(response) => {
+                Received::Response(response) => {
                     self.is_stale = response.possibly_stale;
-                    let event = self.on_response(response, &stream)?;
+                    let event = self.on_response(*response, &stream)?;
                     self.stream = Some(stream);
                     if let Some(event) = event {
                         return Ok(event);
                     }
                 }
-                Err(reason) => {
+                Received::FailOver(reason) => {
                     self.cluster.fail_over(stream.connection);
                     drop(stream);
 
-                    // Pass 0 as the replica index. `Reconnect` only uses the index to search for a
-                    // specific cluster, and this watch accepts any cluster.
-                    let at = (0, Instant::now());
-                    let was_established = true;
-                    let delay = self.reconnect.on_disconnect(
-                        at,
-                        &reason,
-                        was_established,
-                        &mut rand::rng(),
-                    );
-                    sleep(delay.unwrap_or_default()).await;
+                    let delay = self.record_disconnect(&reason);
+                    sleep(delay).await;
                 }
             }
         }
+    }
+
+    /// Records a disconnect and returns how long to wait before reconnecting.
+    fn record_disconnect(&mut self, reason: &DisconnectReason) -> Duration {
+        // `Reconnect` only uses the replica's index to search for a specific cluster, and this
+        // watch accepts any cluster.
+        let replica_index = 0;
+        let was_established = true;
+        let delay = self.reconnect.on_disconnect(
+            (replica_index, Instant::now()),
+            reason,
+            was_established,
+            &mut rand::rng(),
+        );
+        delay.unwrap_or_default()
     }
 
     async fn open(&self) -> Result<OpenStream, Error> {
@@ -240,8 +253,8 @@ impl ServiceWatch {
             RequestKind::Hello(self.hello.clone()),
             RequestKind::Subscribe(wire::Subscribe {
                 service: self.service.clone(),
-                known_revision: self.known.revision,
-                known_checksum: self.known.checksum,
+                known_revision: self.last_state.revision,
+                known_checksum: self.last_state.checksum,
                 // Admin watches are rare, so deltas aren't worth supporting.
                 ..wire::Subscribe::default()
             }),
@@ -262,7 +275,7 @@ impl ServiceWatch {
                 // If the cluster ID has changed, our revision can't be compared with the new
                 // cluster's. Reset and resubscribe to get a full view.
                 if previous_cluster_id != 0 && previous_cluster_id != welcome.cluster_id {
-                    self.known = KnownState::default();
+                    self.last_state = KnownState::default();
                     self.acked_revision = 0;
 
                     let [_, subscribe] = self.initial_requests();
@@ -274,10 +287,10 @@ impl ServiceWatch {
                 }
                 Ok(None)
             }
-            Some(ResponseKind::View(update)) if update.revision > self.known.revision => {
+            Some(ResponseKind::View(update)) if update.revision > self.last_state.revision => {
                 let view = trimtab_proto::view::decode(&update)
                     .map_err(|error| Error::Malformed(error.to_string()))?;
-                self.known = KnownState {
+                self.last_state = KnownState {
                     revision: update.revision,
                     checksum: update.checksum,
                     absent: false,
@@ -289,14 +302,17 @@ impl ServiceWatch {
                 };
                 Ok(Some(WatchEvent::View(Box::new(view))))
             }
-            Some(ResponseKind::Absent(absent)) if absent.revision >= self.known.revision => {
-                let was_absent = self.known.absent;
-                self.known = KnownState {
+            Some(ResponseKind::Absent(absent)) if absent.revision >= self.last_state.revision => {
+                let was_absent = self.last_state.absent;
+                self.last_state = KnownState {
                     revision: absent.revision,
                     checksum: 0,
                     absent: true,
                 };
-                Ok((!was_absent).then_some(WatchEvent::Absent {
+                if was_absent {
+                    return Ok(None);
+                }
+                Ok(Some(WatchEvent::Absent {
                     service: absent.service,
                     revision: absent.revision,
                 }))
@@ -318,13 +334,9 @@ impl ServiceWatch {
 impl OpenStream {
     /// Receives the next message.
     ///
-    /// An inner error means that the watch should fail over. An outer error means that the registry
-    /// rejected the watch, so failing over won't help.
-    async fn receive(
-        &mut self,
-        is_stale: bool,
-        reconnect: &Reconnect,
-    ) -> Result<Result<wire::WatchResponse, DisconnectReason>, Error> {
+    /// # Errors
+    /// Fails if the registry rejected the watch, in which case failing over won't help.
+    async fn receive(&mut self, is_stale: bool, reconnect: &Reconnect) -> Result<Received, Error> {
         // Time out on a leaderless replica, so that the watch keeps looking for a healthy one.
         let receive_timeout = if is_stale {
             STALE_TIMEOUT
@@ -333,34 +345,36 @@ impl OpenStream {
         };
         let response = match timeout(receive_timeout, self.responses.message()).await {
             Ok(Ok(Some(response))) => response,
-            Ok(Ok(None)) => return Ok(Err(DisconnectReason::GoingAway(None))),
+            Ok(Ok(None)) => return Ok(Received::FailOver(DisconnectReason::GoingAway(None))),
             Ok(Err(status)) => {
                 return match Error::from_status("Watch", status) {
                     error @ (Error::Invalid(_) | Error::Rejected(_)) => Err(error),
-                    error => Ok(Err(DisconnectReason::Broken(error.to_string()))),
+                    error => Ok(Received::FailOver(DisconnectReason::Broken(
+                        error.to_string(),
+                    ))),
                 };
             }
-            Err(_) => return Ok(Err(DisconnectReason::Stale)),
+            Err(_) => return Ok(Received::FailOver(DisconnectReason::Stale)),
         };
 
         self.had_leader |= !response.possibly_stale;
         if matches!(response.kind, Some(ResponseKind::GoingAway(_))) {
-            return Ok(Err(DisconnectReason::GoingAway(None)));
+            return Ok(Received::FailOver(DisconnectReason::GoingAway(None)));
         }
         if !response.possibly_stale {
-            return Ok(Ok(response));
+            return Ok(Received::Response(Box::new(response)));
         }
 
         // This replica has no leader. If it had a leader earlier, fail over, because other replicas
         // may be unaffected.
         if self.had_leader {
-            return Ok(Err(DisconnectReason::LostLeader));
+            return Ok(Received::FailOver(DisconnectReason::LostLeader));
         }
         let accepts_stale = reconnect.accepted(Instant::now()).stale;
         if accepts_stale {
-            Ok(Ok(response))
+            Ok(Received::Response(Box::new(response)))
         } else {
-            Ok(Err(DisconnectReason::Stale))
+            Ok(Received::FailOver(DisconnectReason::Stale))
         }
     }
 }

@@ -158,34 +158,11 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
             .map(|endpoint| (&*endpoint.id, endpoint))
             .collect();
 
-        let groups = source.view.groups.iter().map(|group| {
-            let position = self.position(&group.name);
-            let by_weight = position.map(|position| self.localities(position));
-            // A group that only receives traffic through rules isn't in the main picker. Use the
-            // rule's picker, whose only group is at index 0.
-            let by_rule = || Some(self.rule_picker(&group.name)?.localities(0));
-            let localities = by_weight.or_else(by_rule);
-            let gets_requests = localities.is_some();
-            let localities: BTreeMap<&str, Locality> = localities
-                .into_iter()
-                .flatten()
-                .map(|(endpoint, locality)| (&*endpoint.id, locality))
-                .collect();
-
-            let instances = group.instances.iter().map(|instance| {
-                let endpoint = endpoints.get(&*instance.id).copied();
-                let verdict = verdict(instance, endpoint, gets_requests, &localities);
-                explain_instance(instance, endpoint, verdict, now)
-            });
-
-            GroupExplanation {
-                name: group.name.to_string(),
-                weight: group.weight,
-                share: position.map_or(0.0, |position| self.share(position) * 100.0),
-                note: note(self, group, &localities),
-                instances: instances.collect(),
-            }
-        });
+        let groups = source
+            .view
+            .groups
+            .iter()
+            .map(|group| explain_group(self, group, &endpoints, now));
 
         Explanation {
             service: service.to_owned(),
@@ -194,6 +171,44 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
             policy: source.view.policy,
             groups: groups.collect(),
         }
+    }
+}
+
+/// Describes one group. `endpoints` is keyed by instance ID.
+fn explain_group<C: Connection>(
+    picker: &Picker<Arc<Endpoint<C>>>,
+    group: &Group,
+    endpoints: &BTreeMap<&str, &Arc<Endpoint<C>>>,
+    now: Instant,
+) -> GroupExplanation {
+    let position = picker.position(&group.name);
+    let rotation = match position {
+        Some(position) => Some(picker.localities(position)),
+        // A group that only receives traffic through rules isn't in the main picker. Use the rule's
+        // picker, whose only group is at index 0.
+        None => picker
+            .rule_picker(&group.name)
+            .map(|rule_picker| rule_picker.localities(0)),
+    };
+    let gets_requests = rotation.is_some();
+    let localities: BTreeMap<&str, Locality> = rotation
+        .into_iter()
+        .flatten()
+        .map(|(endpoint, locality)| (&*endpoint.id, locality))
+        .collect();
+
+    let instances = group.instances.iter().map(|instance| {
+        let endpoint = endpoints.get(&*instance.id).copied();
+        let verdict = verdict(instance, endpoint, gets_requests, &localities);
+        explain_instance(instance, endpoint, verdict, now)
+    });
+
+    GroupExplanation {
+        name: group.name.to_string(),
+        weight: group.weight,
+        share: position.map_or(0.0, |position| picker.share(position) * 100.0),
+        note: note(picker, group, &localities),
+        instances: instances.collect(),
     }
 }
 
@@ -268,6 +283,8 @@ fn note<C: Connection>(
     let fallback = picker.fallback();
     let position = picker.position(&group.name);
     let share = position.map_or(0.0, |position| picker.share(position));
+    let share_basis_points = share * 10_000.0;
+
     let is_listed = |names: &[Arc<str>]| names.contains(&group.name);
     let mut active = group
         .instances
@@ -283,7 +300,7 @@ fn note<C: Connection>(
         Some(Note::Panic)
     } else if has_only_suspects {
         Some(Note::SuspectsOnly)
-    } else if share * 10_000.0 > f64::from(group.weight) + 1.0 {
+    } else if share_basis_points > f64::from(group.weight) + 1.0 {
         Some(Note::Failover)
     } else {
         None

@@ -37,10 +37,17 @@ pub struct Loads {
     sampling: Arc<Sampling>,
 }
 
-/// Keyed by group name and whether the requests were routed by a rule.
-type Groups = BTreeMap<(Arc<str>, bool), Arc<GroupLoad>>;
+/// Keyed by group name and how the requests were routed.
+type Groups = BTreeMap<(Arc<str>, RoutedBy), Arc<GroupLoad>>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RoutedBy {
+    Weight,
+    Rule,
+}
 
 /// A guard held while a request waits for an instance.
+///
 /// If the guard is dropped without [`WaitingRequest::disarm`], the request counts as an error.
 /// Requests that were already sent to another instance are exempt.
 #[derive(Debug)]
@@ -100,28 +107,25 @@ impl Loads {
 
     /// Returns the counters shared by a group's endpoints.
     pub(crate) fn group(&self, name: &Arc<str>) -> Arc<GroupLoad> {
-        let by_rule = false;
-        self.load(name, by_rule)
+        self.get_or_insert(name, RoutedBy::Weight)
     }
 
     /// Returns the counters for requests that rules route to a group.
     pub(crate) fn by_rule(&self, name: &Arc<str>) -> Arc<GroupLoad> {
-        let by_rule = true;
-        self.load(name, by_rule)
+        self.get_or_insert(name, RoutedBy::Rule)
     }
 
-    fn load(&self, name: &Arc<str>, by_rule: bool) -> Arc<GroupLoad> {
+    fn get_or_insert(&self, name: &Arc<str>, routed_by: RoutedBy) -> Arc<GroupLoad> {
         let mut groups = self.groups();
         let load = groups
-            .entry((Arc::clone(name), by_rule))
+            .entry((Arc::clone(name), routed_by))
             .or_insert_with(|| {
                 let metrics = GroupMetrics::new(&self.service, name);
                 // Rule-routed requests aren't representative, so they aren't sampled for canary
                 // analysis.
-                let sampling = if by_rule {
-                    Arc::default()
-                } else {
-                    Arc::clone(&self.sampling)
+                let sampling = match routed_by {
+                    RoutedBy::Weight => Arc::clone(&self.sampling),
+                    RoutedBy::Rule => Arc::default(),
                 };
                 Arc::new(GroupLoad::new(
                     metrics,
@@ -159,10 +163,11 @@ impl Loads {
         let baseline = Baseline::from_groups(&baselines);
 
         let mut reports = Vec::new();
-        for ((group, by_rule), load) in groups.iter() {
+        for ((group, routed_by), load) in groups.iter() {
             load.record_hung_requests(baseline, now);
             if includes_idle || load.has_changed() {
-                let mut report = load.take_report(group, *by_rule, now);
+                let by_rule = *routed_by == RoutedBy::Rule;
+                let mut report = load.take_report(group, by_rule, now);
                 // Read the in-flight count after `take_report` has cleared `has_changed`. If the
                 // count changes concurrently, the flag is set again and triggers another report.
                 report.in_flight = in_flight(&groups, group);
@@ -195,8 +200,8 @@ impl Loads {
 
 /// Returns a group's in-flight requests, whether routed by weight or by rule.
 fn in_flight(groups: &Groups, group: &Arc<str>) -> u32 {
-    let both = groups.range((Arc::clone(group), false)..=(Arc::clone(group), true));
-    both.map(|(_, load)| load.in_flight()).sum()
+    let keys = (Arc::clone(group), RoutedBy::Weight)..=(Arc::clone(group), RoutedBy::Rule);
+    groups.range(keys).map(|(_, load)| load.in_flight()).sum()
 }
 
 // === impl WaitingRequest ===

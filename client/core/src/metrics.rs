@@ -1,4 +1,5 @@
 //! Request and endpoint metrics. See `trimtab_client::guide` for the full list.
+//!
 //! The request path creates its metric handles once and reuses them. A recorder installed afterward
 //! doesn't receive those metrics.
 

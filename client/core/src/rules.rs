@@ -35,7 +35,7 @@ impl Rules {
     /// Converts rules from the wire format, skipping any whose condition this version doesn't
     /// recognize.
     pub(crate) fn from_wire(rules: &[wire::Rule]) -> Self {
-        let known = rules.iter().filter_map(|rule| {
+        let supported_rules = rules.iter().filter_map(|rule| {
             Some(Rule {
                 condition: Condition::from_wire(rule.condition.clone()?)?,
                 group: rule.group.as_str().into(),
@@ -43,7 +43,7 @@ impl Rules {
                 text: rule.to_string(),
             })
         });
-        Self(known.collect())
+        Self(supported_rules.collect())
     }
 
     /// Returns `true` if any rule routes to `group`.
@@ -56,12 +56,12 @@ impl Rules {
         // Cookie headers can be long, so parse them at most once.
         let by_cookie = LazyCell::new(|| self.first_by_cookie(&request.headers));
         let mut rules = self.0.iter().enumerate();
-        let found = rules.find(|(position, rule)| match &rule.condition {
+        let first_match = rules.find(|(position, rule)| match &rule.condition {
             Condition::Header(name, value) => header_matches(&request.headers, name, value),
             Condition::Cookie(..) => *by_cookie == Some(*position),
             Condition::PathPrefix(prefix) => request.uri.path().starts_with(prefix.as_str()),
         });
-        found.map(|(_, rule)| rule)
+        first_match.map(|(_, rule)| rule)
     }
 
     /// Returns the index of the first cookie rule that matches.
@@ -76,10 +76,10 @@ impl Rules {
             let name = &cookie[..equals];
             let value = &cookie[equals + 1..];
             self.0.iter().position(|rule| match &rule.condition {
-                Condition::Cookie(wanted, expected) => {
-                    wanted.as_bytes() == name && value_matches(expected, value)
+                Condition::Cookie(expected_name, expected) => {
+                    expected_name.as_bytes() == name && value_matches(expected, value)
                 }
-                _ => false,
+                Condition::Header(..) | Condition::PathPrefix(_) => false,
             })
         });
         positions.min()
@@ -103,8 +103,8 @@ impl Condition {
 /// Matches a header, joining repeated values with commas as gRPC and Envoy do.
 fn header_matches(headers: &HeaderMap, name: &HeaderName, expected: &Value) -> bool {
     let values = headers.get_all(name);
-    let mut each = values.iter().map(HeaderValue::as_bytes);
-    match (each.next(), each.next()) {
+    let mut lines = values.iter().map(HeaderValue::as_bytes);
+    match (lines.next(), lines.next()) {
         (None, _) => false,
         (Some(only), None) => value_matches(expected, only),
         (Some(_), Some(_)) => {

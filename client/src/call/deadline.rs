@@ -67,7 +67,7 @@ impl CallDeadline {
         timeout: Option<Duration>,
     ) -> Option<Self> {
         let header = grpc_timeout(headers);
-        if header.or(timeout).is_none() && deadline.is_none() {
+        if header.is_none() && timeout.is_none() && deadline.is_none() {
             return None;
         }
 

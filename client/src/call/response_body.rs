@@ -96,7 +96,7 @@ impl ResponseBody {
     }
 
     /// Records this status and outcome, unless the headers already determined them.
-    fn end_with(&mut self, status: requests::Status, outcome: Outcome) {
+    fn end_with_status(&mut self, status: requests::Status, outcome: Outcome) {
         if self.outcome.is_none()
             && let Some(in_flight) = &mut self.in_flight
         {
@@ -117,7 +117,7 @@ impl ResponseBody {
         let (status, outcome) =
             classify::response_end(head, Some(trailers), self.is_grpc, self.deadline);
         classify::map_cancel_to_deadline_exceeded(trailers, self.deadline);
-        self.end_with(status, outcome);
+        self.end_with_status(status, outcome);
     }
 
     /// Records a data frame. For plain HTTP, the last frame completes the request.
@@ -177,19 +177,19 @@ impl ResponseBody {
                 .take()
                 .map_or_else(Default::default, |deadline| deadline.timeout),
         };
-        self.end_with(status, outcome);
+        self.end_with_status(status, outcome);
         error
     }
 
     /// Records the outcome and returns an error for the truncated response.
     fn end_with_error(&mut self, outcome: Outcome, reason: String) -> Error {
-        let broken = Error::Transport {
+        let error = Error::Transport {
             service: self.channel.service().to_string(),
             address: self.address(),
             reason,
         };
         self.end(outcome);
-        broken
+        error
     }
 }
 

@@ -14,7 +14,7 @@ impl Call {
     /// Sends an attempt, or returns `None` if the address is invalid or the body was already
     /// consumed.
     pub(super) fn send(&mut self, in_flight: &mut InFlight) -> Option<PendingResponse> {
-        let uri = self.uri_at(in_flight)?;
+        let uri = self.attempt_uri(in_flight)?;
         let mut request = Request::new(self.body.take()?);
         *request.uri_mut() = uri;
         *request.method_mut() = self.head.method.clone();
@@ -37,7 +37,7 @@ impl Call {
         Some(in_flight.send(request))
     }
 
-    fn uri_at(&self, in_flight: &InFlight) -> Option<Uri> {
+    fn attempt_uri(&self, in_flight: &InFlight) -> Option<Uri> {
         let mut uri = self.head.uri.clone().into_parts();
         let connection = &in_flight.endpoint().connection;
         uri.scheme = Some(connection.scheme().clone());

@@ -175,9 +175,10 @@ impl ConnectionSet {
     /// Stops sending new requests on a connection. In-flight requests may still complete.
     fn retire(&self, id: u64, reason: CloseReason) {
         self.update(|state| {
-            let mut connections = state.connections.iter_mut();
-            let connection = connections.find(|connection| connection.id == id);
-            if connection.is_some_and(|connection| connection.sender.take().is_some()) {
+            if let Some(connection) = state.connection_mut(id)
+                && connection.sender.is_some()
+            {
+                connection.sender = None;
                 state.last_close_reason = reason;
             }
         });
@@ -320,11 +321,7 @@ impl ConnectionSet {
 
     fn update_connection(&self, id: u64, update: impl FnOnce(&mut Connection)) {
         self.update(|state| {
-            if let Some(connection) = state
-                .connections
-                .iter_mut()
-                .find(|connection| connection.id == id)
-            {
+            if let Some(connection) = state.connection_mut(id) {
                 update(connection);
             }
         });
@@ -332,6 +329,12 @@ impl ConnectionSet {
 }
 
 impl State {
+    fn connection_mut(&mut self, id: u64) -> Option<&mut Connection> {
+        self.connections
+            .iter_mut()
+            .find(|connection| connection.id == id)
+    }
+
     /// Returns the connections that haven't been retired.
     fn active_connections(&self) -> impl Iterator<Item = &Connection> {
         self.connections

@@ -46,11 +46,17 @@ pub(crate) struct ConnectionContext {
     pub(crate) stream_freed: Arc<Notify>,
     /// Notified when an endpoint reaches its limit of consecutive failures.
     pub(crate) outlier_check: Notify,
-    /// The address and cause of the last connection failure, for error messages.
-    pub(crate) last_error: Mutex<Option<(Arc<str>, ConnectError)>>,
+    /// The last connection failure, for error messages.
+    pub(crate) last_error: Mutex<Option<ConnectFailure>>,
     pub(crate) connect_permits: Semaphore,
     pub(crate) lookup_permits: Arc<Semaphore>,
     pub(crate) draining: DrainingEndpoints,
+}
+
+#[derive(Debug)]
+pub(crate) struct ConnectFailure {
+    pub(crate) address: Arc<str>,
+    pub(crate) error: ConnectError,
 }
 
 impl ConnectionContext {

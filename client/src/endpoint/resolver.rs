@@ -1,6 +1,6 @@
 //! Resolves one endpoint's hostname, sharing a lookup among concurrent connection attempts.
 //!
-//! `getaddrinfo` can't be cancelled. With hyper-util's resolver, every attempt that times out
+//! `getaddrinfo` can't be canceled. With hyper-util's resolver, every attempt that times out
 //! during a DNS outage would leave a thread behind, until the blocking pool is exhausted.
 
 use std::net::SocketAddr;

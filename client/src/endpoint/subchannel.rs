@@ -175,10 +175,10 @@ impl Subchannel {
     /// Waits for a connect permit, then opens a connection. If an existing connection becomes idle
     /// first, returns that connection instead.
     async fn wait_for_http1(self: &Arc<Self>) -> Result<http1::Connection, ConnectError> {
-        let _turn = tokio::select! {
+        let _permit = tokio::select! {
             biased;
             idle = self.http1.next_idle() => return Ok(idle),
-            turn = self.http1.acquire_connect_permit() => turn?,
+            permit = self.http1.acquire_connect_permit() => permit?,
         };
         if !self.stats.is_connected() {
             return Err(ConnectError::Withdrawn);

@@ -67,11 +67,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for YieldingStream<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.has_yielded = !self.has_yielded;
-        if self.has_yielded {
+        if !self.has_yielded {
+            self.has_yielded = true;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
+        self.has_yielded = false;
         Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
     }
 

@@ -65,12 +65,8 @@ impl Middleware for HttpMiddleware {
         extensions: &mut Extensions,
         next: Next<'_>,
     ) -> reqwest_middleware::Result<Response> {
-        if request
-            .url()
-            .host_str()
-            .and_then(service_from_host)
-            .is_none()
-        {
+        let service = request.url().host_str().and_then(service_from_host);
+        if service.is_none() {
             return next.run(request, extensions).await;
         }
 

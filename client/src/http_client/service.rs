@@ -75,7 +75,7 @@ impl HttpService {
         let mut targets = HashMap::new();
         for builder in services {
             let name = &builder.service;
-            let target = settings.target(builder)?;
+            let target = settings.build_target(builder)?;
             if targets.insert(name.clone(), target).is_some() {
                 return Err(Error::invalid(format!(
                     "service {name} is configured twice; combine its settings in one \
@@ -98,7 +98,7 @@ impl HttpService {
     ) -> ResponseFuture {
         let target = self
             .prepare(&mut request)
-            .and_then(|()| self.target(request.uri()));
+            .and_then(|()| self.get_or_create_target(request.uri()));
         match target {
             Ok(Target {
                 channel,
@@ -114,7 +114,7 @@ impl HttpService {
     /// Returns the timeout for the service in `uri`.
     #[cfg(feature = "reqwest")]
     pub(super) fn timeout(&self, uri: &Uri) -> Result<Option<Duration>, Error> {
-        Ok(self.target(uri)?.options.timeout)
+        Ok(self.get_or_create_target(uri)?.options.timeout)
     }
 
     /// Returns the HTTP version used for all requests.
@@ -155,7 +155,7 @@ impl HttpService {
     }
 
     /// Returns the target for a URL, starting a watch on first use.
-    fn target(&self, uri: &Uri) -> Result<Target, Error> {
+    fn get_or_create_target(&self, uri: &Uri) -> Result<Target, Error> {
         let Shared { settings, targets } = &*self.shared;
         let name = service_name(uri)?;
         if let Some(target) = targets.read().get(&name) {
@@ -163,7 +163,7 @@ impl HttpService {
         }
 
         let builder = BalancerBuilder::new(Arc::clone(&settings.client), name.clone());
-        let target = settings.target(&builder)?;
+        let target = settings.build_target(&builder)?;
         Ok(targets.write().entry(name).or_insert(target).clone())
     }
 }
@@ -189,7 +189,7 @@ where
 // === impl Settings ===
 
 impl Settings {
-    fn target(&self, builder: &BalancerBuilder) -> Result<Target, Error> {
+    fn build_target(&self, builder: &BalancerBuilder) -> Result<Target, Error> {
         let channel = if self.uses_http2 {
             builder.http2_channel()?
         } else if builder.keepalive.is_some() {
@@ -222,23 +222,32 @@ pub(super) fn service_from_host(host: &str) -> Option<&str> {
 /// Errors include only the host, because the rest of the URL may contain secrets.
 fn service_name(uri: &Uri) -> Result<String, Error> {
     let mut host = uri.host().unwrap_or_default().to_ascii_lowercase();
-    let length = service_from_host(&host).map_or(0, str::len);
+    let invalid =
+        |problem: &str| Error::invalid(format!("invalid URL for host {host:?}: {problem}"));
 
-    let problem = if length == 0 {
-        "not a Trimtab service; use http://SERVICE.trimtab/, or another client for other hosts"
-    } else if uri.scheme() != Some(&Scheme::HTTP) {
-        "the scheme must be http://, even for WebSockets and TLS; TLS is used automatically for \
-         instances that serve it, or can be required with BalancerBuilder::identity"
-    } else if uri
+    let name_length = service_from_host(&host).map_or(0, str::len);
+    if name_length == 0 {
+        return Err(invalid(
+            "not a Trimtab service; use http://SERVICE.trimtab/, or another client for other hosts",
+        ));
+    }
+
+    if uri.scheme() != Some(&Scheme::HTTP) {
+        return Err(invalid(
+            "the scheme must be http://, even for WebSockets and TLS; TLS is used automatically \
+             for instances that serve it, or can be required with BalancerBuilder::identity",
+        ));
+    }
+
+    let has_port_or_user = uri
         .authority()
-        .is_some_and(|authority| authority.as_str().len() > host.len())
-    {
-        "the URL must not include a port or user; each instance's port comes from the registry"
-    } else {
-        host.truncate(length);
-        return Ok(host);
-    };
-    Err(Error::invalid(format!(
-        "invalid URL for host {host:?}: {problem}"
-    )))
+        .is_some_and(|authority| authority.as_str().len() > host.len());
+    if has_port_or_user {
+        return Err(invalid(
+            "the URL must not include a port or user; each instance's port comes from the registry",
+        ));
+    }
+
+    host.truncate(name_length);
+    Ok(host)
 }

@@ -64,8 +64,8 @@ pub struct Incoming {
     tls: Option<ServerTls>,
     connections: Connections,
     handshakes: JoinSet<io::Result<SecuredConnection>>,
-    /// The tasks in `handshakes` with their start times, oldest first. Some may have finished.
-    handshake_order: VecDeque<(Instant, AbortHandle)>,
+    /// The tasks in `handshakes`, oldest first. Some may have finished.
+    handshake_order: VecDeque<PendingHandshake>,
     /// Wakes the listener when the oldest handshake can be evicted.
     eviction_timer: Option<Pin<Box<Sleep>>>,
     /// The end of the current [`FLOOD_PERIOD`]. In the past if there is no flood.
@@ -97,6 +97,11 @@ pub(crate) struct Connections {
     pub(crate) open: TaskTracker,
     /// Aborts every connection, along with its in-flight requests.
     pub(crate) abort: CancellationToken,
+}
+
+struct PendingHandshake {
+    started_at: Instant,
+    task: AbortHandle,
 }
 
 /// A connection after its handshake.
@@ -137,7 +142,7 @@ impl Incoming {
             }
             match self.tls.clone() {
                 Some(tls) => self.start_handshake(socket, address, tls),
-                None => return Poll::Ready(self.without_tls(socket, address)),
+                None => return Poll::Ready(self.accept_plaintext(socket, address)),
             }
         }
 
@@ -146,16 +151,9 @@ impl Incoming {
             cx.waker().wake_by_ref();
 
             match finished {
-                Ok(Ok(SecuredConnection {
-                    connection,
-                    evict_tx,
-                })) => match &connection.caller().identity {
-                    Some(identity) if !self.identity_limiter.admit(identity, evict_tx) => {
-                        self.log_rejection(&io::Error::other(format!(
-                            "{identity} has too many connections"
-                        )));
-                    }
-                    _ => return Poll::Ready(connection),
+                Ok(Ok(secured)) => match self.admit(secured) {
+                    Ok(connection) => return Poll::Ready(connection),
+                    Err(error) => self.log_rejection(&error),
                 },
                 Ok(Err(error)) => self.log_rejection(&error),
                 Err(error) => tracing::debug!(%error, "TLS handshake aborted"),
@@ -164,6 +162,22 @@ impl Incoming {
 
         // No handshakes are in progress, so the next incoming connection will wake this task.
         Poll::Pending
+    }
+
+    /// Applies the per-identity connection limit.
+    fn admit(&mut self, secured: SecuredConnection) -> io::Result<IncomingConnection> {
+        let SecuredConnection {
+            connection,
+            evict_tx,
+        } = secured;
+        if let Some(identity) = &connection.caller().identity
+            && !self.identity_limiter.admit(identity, evict_tx)
+        {
+            return Err(io::Error::other(format!(
+                "{identity} has too many connections"
+            )));
+        }
+        Ok(connection)
     }
 
     /// Logs a rejected connection. Anyone can cause a rejection, so warnings are limited to one per
@@ -207,7 +221,7 @@ impl Incoming {
         }
     }
 
-    fn without_tls(&self, socket: TcpStream, address: SocketAddr) -> IncomingConnection {
+    fn accept_plaintext(&self, socket: TcpStream, address: SocketAddr) -> IncomingConnection {
         let caller = Caller {
             address,
             identity: None,
@@ -225,22 +239,23 @@ impl Incoming {
     fn poll_capacity(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let handshakes_max = HANDSHAKES_MAX.min(*FILE_LIMIT / 8);
         if self.handshake_order.len() >= handshakes_max {
-            self.handshake_order.retain(|(_, task)| !task.is_finished());
+            self.handshake_order
+                .retain(|pending| !pending.task.is_finished());
         }
 
         if self.handshake_order.len() >= handshakes_max
-            && let Some((started, oldest)) = self.handshake_order.front()
+            && let Some(oldest) = self.handshake_order.front()
         {
             let evict_after = if Instant::now() < self.flood_until {
                 FLOOD_EVICT_AFTER
             } else {
                 EVICT_AFTER
             };
-            let timer = Box::pin(sleep_until(*started + evict_after));
+            let timer = Box::pin(sleep_until(oldest.started_at + evict_after));
             ready!(self.eviction_timer.insert(timer).as_mut().poll(cx));
 
             self.flood_until = Instant::now() + FLOOD_PERIOD;
-            oldest.abort();
+            oldest.task.abort();
             self.handshake_order.pop_front();
         }
         Poll::Ready(())
@@ -250,7 +265,10 @@ impl Incoming {
         let task = self
             .handshakes
             .spawn(handshake(socket, address, tls, self.connections()));
-        self.handshake_order.push_back((Instant::now(), task));
+        self.handshake_order.push_back(PendingHandshake {
+            started_at: Instant::now(),
+            task,
+        });
     }
 }
 

@@ -18,12 +18,30 @@ const REDUCED_LIMIT_DURATION: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct OpenConnections {
     max: usize,
-    /// A temporary limit below `max`, and when it was set. The limit is lowered when the process
-    /// runs out of file descriptors, since that shows that `max` leaves too few for other uses.
-    reduced_limit: Option<(usize, Instant)>,
-    /// Each connection's identity and eviction signal, oldest first. May include closed
-    /// connections.
-    connections: Vec<(Identity, oneshot::Sender<()>)>,
+    reduced_limit: Option<ReducedLimit>,
+    /// Admitted connections, oldest first. May include closed connections.
+    connections: Vec<Connection>,
+}
+
+/// A temporary, lower limit. It's set when the process runs out of file descriptors, since that
+/// shows that the regular limit leaves too few for other uses.
+#[derive(Debug)]
+struct ReducedLimit {
+    max: usize,
+    since: Instant,
+}
+
+#[derive(Debug)]
+struct Connection {
+    identity: Identity,
+    evict_tx: oneshot::Sender<()>,
+}
+
+/// One identity's connections.
+#[derive(Default)]
+struct Usage {
+    count: usize,
+    newest_index: usize,
 }
 
 impl OpenConnections {
@@ -39,23 +57,23 @@ impl OpenConnections {
     /// At the connection limit, this makes room by evicting the newest connection of whichever
     /// identity has the most connections.
     pub(super) fn admit(&mut self, identity: &Identity, evict_tx: oneshot::Sender<()>) -> bool {
-        let reduced_limit = self
-            .reduced_limit
-            .filter(|(_, at)| at.elapsed() < REDUCED_LIMIT_DURATION);
-        let max = reduced_limit.map_or(self.max, |(max, _)| max);
+        let max = match &self.reduced_limit {
+            Some(limit) if limit.since.elapsed() < REDUCED_LIMIT_DURATION => limit.max,
+            _ => self.max,
+        };
 
         // Pruning closed connections scans the whole vector. To amortize that cost, only prune when
         // the vector has reached `max` or is about to reallocate.
         if self.connections.len() >= max.min(self.connections.capacity()) {
             self.connections
-                .retain(|(_, evict_tx)| !evict_tx.is_closed());
+                .retain(|connection| !connection.evict_tx.is_closed());
         }
 
         if self.connections.len() >= max {
             let already_open = self
                 .connections
                 .iter()
-                .filter(|(other, _)| other == identity)
+                .filter(|connection| connection.identity == *identity)
                 .count();
             // Only evict from an identity that has more connections than this caller, counting this
             // caller's new connection.
@@ -64,7 +82,10 @@ impl OpenConnections {
             }
         }
 
-        self.connections.push((identity.clone(), evict_tx));
+        self.connections.push(Connection {
+            identity: identity.clone(),
+            evict_tx,
+        });
         true
     }
 
@@ -72,7 +93,7 @@ impl OpenConnections {
     /// with more than `allowance` connections.
     pub(super) fn reclaim_descriptors(&mut self, allowance: usize) {
         self.connections
-            .retain(|(_, evict_tx)| !evict_tx.is_closed());
+            .retain(|connection| !connection.evict_tx.is_closed());
 
         let mut evicted = 0;
         while evicted < EVICTION_BATCH && self.evict_newest(allowance) {
@@ -80,28 +101,34 @@ impl OpenConnections {
         }
 
         if evicted > 0 {
-            self.reduced_limit = Some((self.connections.len(), Instant::now()));
+            self.reduced_limit = Some(ReducedLimit {
+                max: self.connections.len(),
+                since: Instant::now(),
+            });
         }
     }
 
     /// Evicts the busiest identity's newest connection, or returns `false` if no identity has more
     /// than `allowance`.
     fn evict_newest(&mut self, allowance: usize) -> bool {
-        // Maps each identity to its connection count and the index of its newest connection.
-        let mut usage_by_identity: HashMap<&Identity, (usize, usize)> = HashMap::new();
-        for (position, (identity, _)) in self.connections.iter().enumerate() {
-            let (count, newest) = usage_by_identity.entry(identity).or_default();
-            *count += 1;
-            *newest = position;
+        let mut usage_by_identity: HashMap<&Identity, Usage> = HashMap::new();
+        for (index, connection) in self.connections.iter().enumerate() {
+            let usage = usage_by_identity.entry(&connection.identity).or_default();
+            usage.count += 1;
+            usage.newest_index = index;
         }
 
-        let busiest = usage_by_identity.into_values().max();
-        let Some((_, newest)) = busiest.filter(|(count, _)| *count > allowance) else {
+        let busiest = usage_by_identity
+            .into_values()
+            .filter(|usage| usage.count > allowance)
+            .max_by_key(|usage| (usage.count, usage.newest_index));
+        let Some(busiest) = busiest else {
             return false;
         };
 
+        let connection = self.connections.remove(busiest.newest_index);
         // Sending only fails if the connection has just closed anyway.
-        let _ = self.connections.remove(newest).1.send(());
+        let _ = connection.evict_tx.send(());
         true
     }
 }

@@ -150,9 +150,9 @@ impl Instance {
 
         let server = server(self.incoming, Shutdown::new(drained.clone())).into_future();
         let serving = async {
-            let mut served = Ok(());
+            let mut server_result = Ok(());
             let last_requests = async {
-                served = server.await.map_err(|error| Error::Serve(error.into()));
+                server_result = server.await.map_err(|error| Error::Serve(error.into()));
                 server_ended.cancel();
                 // Servers don't wait for upgraded connections, such as WebSockets.
                 connections.open.wait().await;
@@ -166,7 +166,7 @@ impl Instance {
                 ),
             }
             drop(abort_connections);
-            served
+            server_result
         };
 
         let registering = async {
@@ -186,12 +186,12 @@ impl Instance {
             result
         };
 
-        let (served, registered) = tokio::join!(serving, registering);
+        let (server_result, registration_result) = tokio::join!(serving, registering);
 
         if let Some(registration) = self.registration {
             deregister(registration).await;
         }
-        served.and(registered)
+        server_result.and(registration_result)
     }
 }
 

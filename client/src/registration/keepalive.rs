@@ -92,11 +92,12 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
 
             let span = tracing::debug_span!("keepalive", %replica);
             span.in_scope(|| tracing::debug!("opening keepalive stream"));
-            let opened = Instant::now();
-            let stream = KeepaliveStream::run(&replicas, &leases, accepts_other_cluster, channel);
-            let (ended, has_response) = stream.instrument(span.clone()).await;
+            let opened_at = Instant::now();
+            let mut stream = KeepaliveStream::new(&replicas, &leases, accepts_other_cluster);
+            let Err(end) = stream.run(channel).instrument(span.clone()).await;
+            let has_response = stream.has_response;
 
-            let reason = match ended {
+            let reason = match end {
                 StreamEnd::Idle => continue,
                 StreamEnd::ClusterMismatch => {
                     mismatches.record_mismatch(position, Instant::now().into_std());
@@ -113,7 +114,7 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
                 }
             };
 
-            if has_response && opened.elapsed() >= STABLE_AFTER {
+            if has_response && opened_at.elapsed() >= STABLE_AFTER {
                 backoff.reset();
             }
             tracing::debug!(
@@ -150,8 +151,8 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
 fn backoff_cap(leases: &Leases) -> Duration {
     let leases = leases.lock();
     let intervals = leases.values().map(|lease| lease.grant().interval);
-    let shortest = intervals.min().unwrap_or(BACKOFF_CAP_MAX);
-    shortest.clamp(BACKOFF_CAP_MIN, BACKOFF_CAP_MAX)
+    let shortest_interval = intervals.min().unwrap_or(BACKOFF_CAP_MAX);
+    shortest_interval.clamp(BACKOFF_CAP_MIN, BACKOFF_CAP_MAX)
 }
 
 /// Updates the registry's availability and logs transitions.
@@ -174,14 +175,8 @@ fn set_unavailable(leases: &Leases, reason: Option<String>) {
 // === impl KeepaliveStream ===
 
 impl<'a> KeepaliveStream<'a> {
-    /// Runs a stream, returning why it ended and whether the replica ever responded.
-    async fn run(
-        replicas: &'a Replicas,
-        leases: &'a Leases,
-        accepts_other_cluster: bool,
-        channel: ReplicaChannel,
-    ) -> (StreamEnd, bool) {
-        let mut stream = Self {
+    fn new(replicas: &'a Replicas, leases: &'a Leases, accepts_other_cluster: bool) -> Self {
+        Self {
             replicas,
             leases,
             accepts_other_cluster,
@@ -189,19 +184,16 @@ impl<'a> KeepaliveStream<'a> {
             pending_since: None,
             response_timeout: RESPONSE_TIMEOUT_MAX,
             has_response: false,
-        };
-
-        // Keepalives on the previous stream may have been lost, so renew every lease immediately.
-        for lease in leases.lock().values() {
-            lease.grant().next_keepalive = None;
         }
-
-        let Err(ended) = stream.open(channel).await;
-        (ended, stream.has_response)
     }
 
     /// Opens the stream and runs it until it ends, returning the reason as an error.
-    async fn open(&mut self, channel: ReplicaChannel) -> Result<Infallible, StreamEnd> {
+    async fn run(&mut self, channel: ReplicaChannel) -> Result<Infallible, StreamEnd> {
+        // Keepalives on the previous stream may have been lost, so renew every lease immediately.
+        for lease in self.leases.lock().values() {
+            lease.grant().next_keepalive = None;
+        }
+
         let (sender, receiver) = mpsc::channel(SEND_BUFFER_SIZE);
         // Queue the first keepalives so that they go out with the opening request.
         self.send_due(&sender)?;
@@ -227,7 +219,7 @@ impl<'a> KeepaliveStream<'a> {
         sender: mpsc::Sender<wire::KeepaliveRequest>,
     ) -> Result<Infallible, StreamEnd> {
         loop {
-            let next = self.send_due(&sender)?;
+            let next_due_at = self.send_due(&sender)?;
             let response_deadline = self
                 .pending_since
                 .map(|since| since + self.response_timeout);
@@ -238,8 +230,10 @@ impl<'a> KeepaliveStream<'a> {
                     Err(status) => return Err(StreamEnd::Broken(describe(&status))),
                 },
                 () = self.leases.changed.notified() => {}
-                () = sleep_until(next) => {}
-                () = sleep_until(response_deadline.unwrap_or(next)), if response_deadline.is_some() => {
+                () = sleep_until(next_due_at) => {}
+                () = sleep_until(response_deadline.unwrap_or(next_due_at)),
+                    if response_deadline.is_some() =>
+                {
                     return Err(no_response(self.response_timeout));
                 }
             }
@@ -252,9 +246,9 @@ impl<'a> KeepaliveStream<'a> {
         sender: &mpsc::Sender<wire::KeepaliveRequest>,
     ) -> Result<Instant, StreamEnd> {
         let now = Instant::now();
-        let mut next = now + RESPONSE_TIMEOUT_MAX;
-        let mut shortest = RESPONSE_TIMEOUT_MAX;
-        let mut due = Vec::new();
+        let mut next_due_at = now + RESPONSE_TIMEOUT_MAX;
+        let mut shortest_interval = RESPONSE_TIMEOUT_MAX;
+        let mut due_leases = Vec::new();
 
         let leases = self.leases.lock();
         if leases.is_empty() {
@@ -265,27 +259,28 @@ impl<'a> KeepaliveStream<'a> {
                 continue;
             };
             let mut grant = lease.grant();
-            let mut at = grant.next_keepalive.unwrap_or(now);
-            if at <= now {
+            let mut due_at = grant.next_keepalive.unwrap_or(now);
+            if due_at <= now {
                 // Add jitter so that processes that started together don't renew in lockstep.
-                at = now + grant.interval.mul_f64(rand::random_range(0.8..=1.0));
-                grant.next_keepalive = Some(at);
-                due.push(reference);
+                due_at = now + grant.interval.mul_f64(rand::random_range(0.8..=1.0));
+                grant.next_keepalive = Some(due_at);
+                due_leases.push(reference);
             }
-            next = next.min(at);
-            shortest = shortest.min(grant.interval);
+            next_due_at = next_due_at.min(due_at);
+            shortest_interval = shortest_interval.min(grant.interval);
         }
         drop(leases);
-        self.response_timeout = shortest.clamp(RESPONSE_TIMEOUT_MIN, RESPONSE_TIMEOUT_MAX);
+        self.response_timeout = shortest_interval.clamp(RESPONSE_TIMEOUT_MIN, RESPONSE_TIMEOUT_MAX);
 
         // Send an initial request even if every lease is lost, because the response reveals whether
         // this replica belongs to the known cluster.
-        let probes_cluster_id = due.is_empty() && !self.has_sent && self.leases.cluster() != 0;
-        if !due.is_empty() || probes_cluster_id {
+        let probes_cluster_id =
+            due_leases.is_empty() && !self.has_sent && self.leases.cluster() != 0;
+        if !due_leases.is_empty() || probes_cluster_id {
             self.has_sent = true;
             self.pending_since.get_or_insert(now);
             let request = wire::KeepaliveRequest {
-                leases: due,
+                leases: due_leases,
                 served_certificate_expires_at: self
                     .leases
                     .served_certificate_expires_at
@@ -297,7 +292,7 @@ impl<'a> KeepaliveStream<'a> {
             }
         }
 
-        Ok(next)
+        Ok(next_due_at)
     }
 
     fn on_response(&mut self, response: wire::KeepaliveResponse) -> Result<(), StreamEnd> {
@@ -309,14 +304,14 @@ impl<'a> KeepaliveStream<'a> {
         }
 
         let cluster = response.cluster_id;
-        let known = self.leases.cluster();
-        if cluster != 0 && cluster != known {
-            if known != 0 && !self.accepts_other_cluster {
+        let known_cluster = self.leases.cluster();
+        if cluster != 0 && cluster != known_cluster {
+            if known_cluster != 0 && !self.accepts_other_cluster {
                 return Err(StreamEnd::ClusterMismatch);
             }
             // The instances must re-register, because the new cluster doesn't have our leases. The
             // exception is a cluster restored from the previous cluster's backup.
-            if known != 0 && known != response.restored_from {
+            if known_cluster != 0 && known_cluster != response.restored_from {
                 self.leases.switch_cluster(cluster);
                 return Ok(());
             }

@@ -96,18 +96,15 @@ impl Leases {
                 service,
                 instance_id,
             } = &lease.key;
-            return Err(Error::Invalid(
-                format!(
-                    "instance {instance_id:?} of {service:?} is already registered by this process"
-                )
-                .into(),
-            ));
+            return Err(Error::invalid(format!(
+                "instance {instance_id:?} of {service:?} is already registered by this process"
+            )));
         }
         if leases.len() >= LEASES_MAX {
-            return Err(Error::Invalid(format!(
+            return Err(Error::invalid(format!(
                 "this client has reached the limit of {LEASES_MAX} registrations; create another \
                  client"
-            ).into()));
+            )));
         }
 
         leases.insert(lease.key.clone(), Arc::clone(lease));
@@ -206,10 +203,10 @@ impl Leases {
 
     /// Returns a service's last known route and its age, for inclusion in a registration.
     pub(super) fn known_route(&self, service: &str) -> Option<wire::KnownRoute> {
-        let known = self.known_routes().get(service)?.clone();
+        let entry = self.known_routes().get(service)?.clone();
         Some(wire::KnownRoute {
-            age: known.received_at.elapsed().try_into().ok(),
-            ..known.route
+            age: entry.received_at.elapsed().try_into().ok(),
+            ..entry.route
         })
     }
 
@@ -217,8 +214,8 @@ impl Leases {
     /// We keep our copy in case `cluster` also loses its data. The copy is only replaced when the
     /// cluster sends a newer route.
     pub(super) fn mark_route_reported(&self, service: &str, cluster: u64) {
-        if let Some(known) = self.known_routes().get_mut(service) {
-            known.reported_to = cluster;
+        if let Some(entry) = self.known_routes().get_mut(service) {
+            entry.reported_to = cluster;
         }
     }
 
@@ -233,10 +230,10 @@ impl Leases {
         // An empty cluster routes all traffic to whichever group registers first, even a group that
         // should be dark. We correct that by reporting our known route. Until we've done so, don't
         // let the new cluster's initial route overwrite the known route.
-        let awaits_report = known_routes.get(&service).is_some_and(|known| {
-            let source = known.route.cluster_id;
+        let awaits_report = known_routes.get(&service).is_some_and(|entry| {
+            let source = entry.route.cluster_id;
             let is_unrelated = source != route.cluster_id && source != restored_from;
-            is_unrelated && known.reported_to != route.cluster_id
+            is_unrelated && entry.reported_to != route.cluster_id
         });
         if awaits_report && route.first_registration.is_some() {
             return;
@@ -244,18 +241,18 @@ impl Leases {
 
         // The received route is outdated if the registry was restored from a backup that is older
         // than our known route.
-        let is_outdated = known_routes.get(&service).is_some_and(|known| {
-            known.route.cluster_id == restored_from
-                && known.route.revision > route.revision
-                && known.reported_to != self.cluster()
+        let is_outdated = known_routes.get(&service).is_some_and(|entry| {
+            entry.route.cluster_id == restored_from
+                && entry.route.revision > route.revision
+                && entry.reported_to != self.cluster()
         });
         if !is_outdated {
-            let known = KnownRoute {
+            let entry = KnownRoute {
                 route,
                 received_at: Instant::now(),
                 reported_to: 0,
             };
-            known_routes.insert(service, known);
+            known_routes.insert(service, entry);
             return;
         }
         drop(known_routes);

@@ -82,6 +82,10 @@ impl RegisteredInstance {
         let _ = timeout(DEFAULT_TIMEOUT, self.registering.lock()).await;
     }
 
+    fn desired_status(&self) -> InstanceStatus {
+        instance_status(&self.request())
+    }
+
     fn request(&self) -> MutexGuard<'_, wire::RegisterRequest> {
         self.request.lock()
     }
@@ -90,7 +94,7 @@ impl RegisteredInstance {
     pub(crate) async fn register_with_timeout(&self, limit: Duration) -> Result<(), Error> {
         let started = Instant::now();
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        let mut is_logged = false;
+        let mut has_warned = false;
         loop {
             let remaining = limit.saturating_sub(started.elapsed());
             let Err(error) = self.register(remaining.min(DEFAULT_TIMEOUT)).await else {
@@ -104,8 +108,8 @@ impl RegisteredInstance {
                 return Err(error);
             }
 
-            if !is_logged {
-                is_logged = true;
+            if !has_warned {
+                has_warned = true;
                 let service = &self.lease.key.service;
                 tracing::warn!(%service, %error, "failed to register; retrying until the registry is available");
             }
@@ -116,23 +120,23 @@ impl RegisteredInstance {
     /// Makes one registration request, replacing any existing lease.
     async fn register(&self, total_timeout: Duration) -> Result<(), Error> {
         let registering = self.registering.lock().await;
-        if status(&self.request()) == InstanceStatus::Draining {
+        if self.desired_status() == InstanceStatus::Draining {
             return Err(Error::Closed);
         }
 
         let mut registered_status = InstanceStatus::default();
         let replicas = self.client.replicas();
-        let registered = replicas.call("Register", Retry::Idempotent, total_timeout, |channel| {
+        let call = replicas.call("Register", Retry::Idempotent, total_timeout, |channel| {
             let mut request = self.current_request();
-            registered_status = status(&request);
+            registered_status = instance_status(&request);
             async move {
                 request.started_at_revision = current_revision(channel.clone()).await?;
 
-                let known = request.cluster_id;
-                let registered = RegistrationClient::new(channel).register(request).await?;
-                let found = registered.get_ref().cluster_id;
-                if known == 0 || known == found {
-                    Ok(registered)
+                let expected_cluster = request.cluster_id;
+                let response = RegistrationClient::new(channel).register(request).await?;
+                let actual_cluster = response.get_ref().cluster_id;
+                if expected_cluster == 0 || expected_cluster == actual_cluster {
+                    Ok(response)
                 } else {
                     Err(Status::unavailable(
                         "the replica belongs to another cluster",
@@ -140,11 +144,11 @@ impl RegisteredInstance {
                 }
             }
         });
-        self.accept_lease(&registered.await?)?;
+        self.accept_lease(&call.await?)?;
         drop(registering);
 
         // The desired status may have changed while there was no lease to update.
-        let desired_status = status(&self.request());
+        let desired_status = self.desired_status();
         // `RegisterRequest` has no reason field, so a reason needs a separate status update.
         if desired_status != registered_status || !self.reason.lock().is_empty() {
             self.send_status(total_timeout).await?;
@@ -164,27 +168,27 @@ impl RegisteredInstance {
     }
 
     /// Stores a granted lease and starts its keepalives.
-    fn accept_lease(&self, registered: &wire::RegisterResponse) -> Result<(), Error> {
+    fn accept_lease(&self, response: &wire::RegisterResponse) -> Result<(), Error> {
         let malformed = |what: &str| Error::Malformed(format!("registration: {what}"));
-        let interval = registered
+        let interval = response
             .keepalive_interval
             .as_ref()
             .and_then(trimtab_proto::duration::parse)
             .ok_or_else(|| malformed("missing keepalive interval"))?;
-        if registered.lease == 0 {
+        if response.lease == 0 {
             return Err(malformed("lease number is 0"));
         }
 
         let leases = self.client.leases();
         let key = &self.lease.key;
-        leases.set_cluster(registered.cluster_id);
-        leases.mark_route_reported(&key.service, registered.cluster_id);
-        self.lease.store_grant(registered.lease, interval);
+        leases.set_cluster(response.cluster_id);
+        leases.mark_route_reported(&key.service, response.cluster_id);
+        self.lease.store_grant(response.lease, interval);
         leases.changed.notify_one();
 
         tracing::info!(
             service = %key.service, instance = %key.instance_id,
-            revision = registered.revision, "registered"
+            revision = response.revision, "registered"
         );
         Ok(())
     }
@@ -198,7 +202,7 @@ impl RegisteredInstance {
         // Take the sequence number before reading the status. If two updates race, this order
         // ensures that the update with the higher number never carries an outdated status.
         let sequence = self.status_sequence.fetch_add(1, Ordering::AcqRel) + 1;
-        let status = status(&self.request());
+        let status = self.desired_status();
 
         let number = lease.lease;
         let request = wire::SetStatusRequest {
@@ -209,12 +213,12 @@ impl RegisteredInstance {
             sequence,
         };
         let replicas = self.client.replicas();
-        let changed = replicas.call("SetStatus", Retry::Idempotent, total_timeout, |channel| {
+        let call = replicas.call("SetStatus", Retry::Idempotent, total_timeout, |channel| {
             let request = request.clone();
             async move { RegistrationClient::new(channel).set_status(request).await }
         });
 
-        match changed.await {
+        match call.await {
             Ok(response) => Ok(Some(response.revision)),
             Err(Error::NotFound(_)) => {
                 self.lease.mark_lost(number);
@@ -240,7 +244,7 @@ impl RegisteredInstance {
 
         loop {
             self.lease.lost.notified().await;
-            if status(&self.request()) == InstanceStatus::Draining {
+            if self.desired_status() == InstanceStatus::Draining {
                 return;
             }
             tracing::warn!(%service, %instance, "lease lost; re-registering");
@@ -290,7 +294,7 @@ async fn current_revision(channel: ReplicaChannel) -> Result<Option<u64>, Status
     }
 }
 
-fn status(request: &wire::RegisterRequest) -> InstanceStatus {
+fn instance_status(request: &wire::RegisterRequest) -> InstanceStatus {
     let instance = request.instance.as_ref();
     instance.map(wire::Instance::status).unwrap_or_default()
 }

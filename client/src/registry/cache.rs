@@ -49,6 +49,21 @@ struct CachedView {
     update: wire::ViewUpdate,
 }
 
+/// Why a cache file can't be used.
+#[derive(Debug, thiserror::Error)]
+enum ReadError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+    #[error("belongs to service {0:?}")]
+    WrongService(String),
+    #[error("belongs to the registry at {endpoints}")]
+    WrongRegistry { endpoints: String },
+    #[error("the file is corrupt")]
+    Corrupt,
+}
+
 /// Maintains a service's cache until `stop` is canceled or the service is no longer watched.
 ///
 /// This loads the cached view if the registry is slow to respond, and saves new views as they
@@ -149,7 +164,7 @@ impl Cache {
                 .unwrap_or(SystemTime::UNIX_EPOCH);
             if newest
                 .as_ref()
-                .is_some_and(|(_, newest)| *newest > modified)
+                .is_some_and(|(_, newest_modified)| *newest_modified > modified)
             {
                 continue;
             }
@@ -165,24 +180,25 @@ impl Cache {
         Some((state, modified.elapsed().unwrap_or_default()))
     }
 
-    fn read_file(&self, path: &Path, service: &str) -> Result<ViewState, String> {
-        let bytes = fs::read(path).map_err(|error| error.to_string())?;
-        let cached = CachedView::decode(Bytes::from(bytes)).map_err(|error| error.to_string())?;
+    fn read_file(&self, path: &Path, service: &str) -> Result<ViewState, ReadError> {
+        let bytes = fs::read(path)?;
+        let cached = CachedView::decode(Bytes::from(bytes))?;
 
         if cached.update.service != service {
-            return Err(format!("belongs to service {:?}", cached.update.service));
+            return Err(ReadError::WrongService(cached.update.service));
         }
-        if !cached
+
+        let is_same_registry = cached
             .endpoints
             .iter()
-            .any(|endpoint| self.endpoints.contains(endpoint))
-        {
+            .any(|endpoint| self.endpoints.contains(endpoint));
+        if !is_same_registry {
             let endpoints = cached.endpoints.join(", ");
-            return Err(format!("belongs to the registry at {endpoints}"));
+            return Err(ReadError::WrongRegistry { endpoints });
         }
 
         Ok(ViewState::Present {
-            view: ReceivedView::decode(&cached.update).map_err(|_| "the file is corrupt")?,
+            view: ReceivedView::decode(&cached.update).map_err(|_| ReadError::Corrupt)?,
             checksum: cached.update.checksum,
             source: Source::Disk {
                 cluster: cached.cluster,
@@ -192,7 +208,7 @@ impl Cache {
 
     /// Saves a view from the registry, or deletes the cache file if the service no longer exists.
     fn write(&self, service: &str, state: &ViewState) -> io::Result<()> {
-        let file = |cluster: u64| {
+        let path_for = |cluster: u64| {
             self.directory
                 .join(format!("{service}@{cluster:016x}.view"))
         };
@@ -210,7 +226,7 @@ impl Cache {
                 };
 
                 fs::create_dir_all(&self.directory)?;
-                let path = file(*cluster);
+                let path = path_for(*cluster);
                 let is_first = !path.exists();
                 replace(&path, &cached.encode_to_vec())?;
                 if is_first {
@@ -218,7 +234,7 @@ impl Cache {
                 }
                 Ok(())
             }
-            ViewState::Absent { cluster, .. } => match fs::remove_file(file(*cluster)) {
+            ViewState::Absent { cluster, .. } => match fs::remove_file(path_for(*cluster)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
                 _ => Ok(()),
             },

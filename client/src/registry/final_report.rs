@@ -60,11 +60,11 @@ impl FinalReporter {
             };
             let is_last = stop.run_until_cancelled(watch_ended).await.is_none();
 
-            let reports = Arc::clone(&this);
+            let reporter = Arc::clone(&this);
             // During runtime shutdown, this closure either runs to completion or never starts. Call
             // `take_loads` inside the closure, so that if the closure never starts, the counts
             // remain for `drop` to send.
-            let send = move || reports.send(&reports.subscriptions.take_loads(is_last));
+            let send = move || reporter.send(&reporter.subscriptions.take_loads(is_last));
             if spawn_blocking(send).await.is_err() || is_last {
                 return;
             }
@@ -82,7 +82,7 @@ impl FinalReporter {
             let runtime = runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            let sent = runtime.block_on(async {
+            let result = runtime.block_on(async {
                 let replicas = self.replicas.with_new_connections();
                 let attempt = |channel| exchange(channel, requests.clone());
                 let retry = Retry::OnlyIfNotSent;
@@ -90,18 +90,19 @@ impl FinalReporter {
             });
             // Dropping the runtime would block on any outstanding DNS lookup.
             runtime.shutdown_background();
-            sent.map_err(ReportError::Call)
+            result.map_err(ReportError::Call)
         };
 
         // Use a new thread, because this one may already be inside a runtime and runtimes can't
         // nest.
-        let sent = thread::scope(
-            |scope| match thread::Builder::new().spawn_scoped(scope, send) {
-                Ok(thread) => thread.join().unwrap_or(Err(ReportError::Panicked)),
-                Err(error) => Err(ReportError::Io(error)),
-            },
-        );
-        if let Err(error) = sent {
+        let result =
+            thread::scope(
+                |scope| match thread::Builder::new().spawn_scoped(scope, send) {
+                    Ok(thread) => thread.join().unwrap_or(Err(ReportError::Panicked)),
+                    Err(error) => Err(ReportError::Io(error)),
+                },
+            );
+        if let Err(error) = result {
             tracing::debug!(
                 error = error.to_string(),
                 "failed to send the final load report"

@@ -148,22 +148,19 @@ impl Replicas {
         let mut replicas = Vec::new();
         for endpoint in endpoints {
             let endpoint = endpoint.as_ref();
-            replicas.push(Replica::parse(endpoint, &connect_timeout).map_err(|rule| {
-                Error::Invalid(format!(
-                    "endpoint {endpoint:?} {rule}; use host:port, for example {DEFAULT_ENDPOINT}"
-                ).into())
+            replicas.push(Replica::parse(endpoint, &connect_timeout).map_err(|error| {
+                Error::invalid(format!(
+                    "endpoint {endpoint:?} {error}; use host:port, for example {DEFAULT_ENDPOINT}"
+                ))
             })?);
         }
 
         if replicas.is_empty() || replicas.len() > ENDPOINTS_MAX {
-            return Err(Error::Invalid(
-                format!(
-                    "expected 1 to {ENDPOINTS_MAX} comma-separated endpoints, such as \
-                     {DEFAULT_ENDPOINT}, but got {}",
-                    replicas.len()
-                )
-                .into(),
-            ));
+            return Err(Error::invalid(format!(
+                "expected 1 to {ENDPOINTS_MAX} comma-separated endpoints, such as \
+                 {DEFAULT_ENDPOINT}, but got {}",
+                replicas.len()
+            )));
         }
 
         Ok(Self {
@@ -326,8 +323,9 @@ impl Replicas {
                 // has already failed. The attempt could time out, leaving the write's outcome
                 // unknown.
                 let is_retry = request.errors[position].is_some();
-                let is_late = retry == Retry::Idempotent && remaining < WRITE_TIMEOUT_MIN;
-                if remaining.is_zero() || (is_retry && is_late) {
+                let is_too_late_to_write =
+                    retry == Retry::Idempotent && remaining < WRITE_TIMEOUT_MIN;
+                if remaining.is_zero() || (is_retry && is_too_late_to_write) {
                     return Err(self.final_error(&request));
                 }
 
@@ -386,16 +384,12 @@ impl Replicas {
                 }
             }
 
-            let should_give_up = self
-                .end_round(&request, all_refused, &mut on_retry, &mut backoff)
-                .await;
-            if should_give_up {
-                return Err(self.final_error(&request));
-            }
+            self.end_round(&request, all_refused, &mut on_retry, &mut backoff)
+                .await?;
         }
     }
 
-    /// Backs off after every endpoint has failed, returning `true` if the request should give up.
+    /// Backs off after every endpoint has failed, or returns an error if the request gives up.
     ///
     /// Calls `on_retry` at most once, after the request has been failing for `REFUSED_TIMEOUT`.
     async fn end_round(
@@ -404,15 +398,17 @@ impl Replicas {
         all_refused: bool,
         on_retry: &mut Option<fn(&Error)>,
         backoff: &mut Backoff,
-    ) -> bool {
+    ) -> Result<(), Error> {
         let was_unavailable = self.inner.is_unavailable.load(Ordering::Relaxed);
-        let is_late = request.started.elapsed() >= REFUSED_TIMEOUT.min(request.total_timeout);
+        let has_waited_enough =
+            request.started.elapsed() >= REFUSED_TIMEOUT.min(request.total_timeout);
         // Persistent requests wait for replicas to come back up, but not after an authentication
         // failure, which would just happen again.
         let is_persistent = self.on_retry.is_some() && !request.is_unauthenticated;
-        let should_give_up = all_refused && !is_persistent && (was_unavailable || is_late);
+        let should_give_up =
+            all_refused && !is_persistent && (was_unavailable || has_waited_enough);
 
-        if is_late
+        if has_waited_enough
             && !should_give_up
             && let Some(on_retry) = on_retry.take()
         {
@@ -428,7 +424,11 @@ impl Replicas {
             let delay = backoff.next(&mut rand::rng());
             sleep(delay.min(request.remaining())).await;
         }
-        should_give_up
+
+        if should_give_up {
+            return Err(self.final_error(request));
+        }
+        Ok(())
     }
 
     /// Awaits one attempt on the current replica, including any time spent connecting.

@@ -1,5 +1,6 @@
 //! Runs one watch stream over a connection.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,16 +63,14 @@ pub(crate) async fn run(
     send_queued(protocol, subscriptions, &sender);
 
     let mut client = DiscoveryClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let opened = client.watch(ReceiverStream::new(receiver));
-    let responses = replicas
-        .attempt(OPEN_TIMEOUT, Duration::MAX, opened)
-        .await?;
+    let call = client.watch(ReceiverStream::new(receiver));
+    let responses = replicas.attempt(OPEN_TIMEOUT, Duration::MAX, call).await?;
     subscriptions.set_auth_errors(None);
 
     let mut graceful = GracefulClose(None);
     let responses = graceful.0.insert(responses.into_inner());
-    let ended = exchange(protocol, subscriptions, replicas, responses, sender);
-    Ok(ended.await.unwrap_or_else(|reason| reason))
+    let Err(reason) = exchange(protocol, subscriptions, replicas, responses, sender).await;
+    Ok(reason)
 }
 
 /// Moves queued messages to the transport until its buffer is full.
@@ -88,18 +87,16 @@ fn send_queued(
     }
 }
 
-/// Sends requests and applies responses until the stream ends.
-///
-/// `Ok` and `Err` mean the same thing here. The `Result` only exists to allow using `?`.
+/// Sends requests and applies responses until the stream ends, returning the reason as an error.
 async fn exchange(
     protocol: &mut WatchProtocol,
     subscriptions: &Arc<SharedSubscriptions>,
     replicas: &Replicas,
     responses: &mut Streaming<wire::WatchResponse>,
     sender: mpsc::Sender<wire::WatchRequest>,
-) -> Result<DisconnectReason, DisconnectReason> {
+) -> Result<Infallible, DisconnectReason> {
     let broken = |reason: &str| DisconnectReason::Broken(reason.to_owned());
-    let opened = Instant::now();
+    let opened_at = Instant::now();
     // Placeholder until the replica's `Welcome` message provides the real interval.
     let mut reports = report_timer(OPEN_TIMEOUT);
     let mut responses = responses.ready_chunks(RESPONSE_BATCH_SIZE);
@@ -108,12 +105,12 @@ async fn exchange(
     loop {
         let due = protocol.next_timeout();
         tokio::select! {
-            () = sleep_until(opened + due.unwrap_or_default()), if due.is_some() => {
-                subscriptions.read(|watched| protocol.on_timeout(watched, opened.elapsed()))?;
+            () = sleep_until(opened_at + due.unwrap_or_default()), if due.is_some() => {
+                subscriptions.read(|watched| protocol.on_timeout(watched, opened_at.elapsed()))?;
             }
             batch = next_responses(&mut responses, read_at) => {
                 let Some(batch) = batch else {
-                    return Ok(broken("the replica closed the stream"));
+                    return Err(broken("the replica closed the stream"));
                 };
 
                 let started = std::time::Instant::now();
@@ -124,14 +121,14 @@ async fn exchange(
                     {
                         replicas.set_revoked(revoked);
                     }
-                    let now = opened.elapsed();
+                    let now = opened_at.elapsed();
                     if let Some(interval) = subscriptions.on_response(protocol, now, response)? {
                         reports = report_timer(interval);
                     }
                 }
 
                 if let Some(error) = error {
-                    return Ok(DisconnectReason::Broken(error));
+                    return Err(DisconnectReason::Broken(error));
                 }
                 read_at = throttle_delay(started).map(|delay| Instant::now() + delay);
             }
@@ -150,7 +147,7 @@ async fn exchange(
                         permit.send(request);
                     }
                 }
-                Err(_) => return Ok(broken("the request stream was closed")),
+                Err(_) => return Err(broken("the request stream was closed")),
             },
         }
     }

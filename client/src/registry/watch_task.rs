@@ -37,7 +37,7 @@ pub(crate) async fn run(
     stop: CancellationToken,
 ) {
     let mut reconnect = Reconnect::new(replicas.len());
-    let mut failed = FailedConnections::default();
+    let mut failures = FailedConnections::default();
 
     let work = async {
         loop {
@@ -63,8 +63,8 @@ pub(crate) async fn run(
                 Ok(()) = caller.changed() => continue,
             };
 
-            failed.record(endpoint, result.as_ref().err());
-            subscriptions.set_auth_errors(failed.auth_errors(&replicas));
+            failures.record(endpoint, result.as_ref().err());
+            subscriptions.set_auth_errors(failures.auth_errors(&replicas));
             let reason =
                 result.unwrap_or_else(|status| DisconnectReason::Broken(describe(&status)));
             let was_established = protocol.is_established();
@@ -98,7 +98,8 @@ impl FailedConnections {
 
         self.count += 1;
         if is_unauthenticated(status) {
-            self.auth_errors.retain(|known| known.endpoint != endpoint);
+            self.auth_errors
+                .retain(|attempt| attempt.endpoint != endpoint);
             self.auth_errors.push(attempt_error(endpoint, status));
         }
     }
@@ -106,8 +107,10 @@ impl FailedConnections {
     /// Returns the TLS errors, if any, once every endpoint has failed.
     fn auth_errors(&self, replicas: &Replicas) -> Option<AttemptErrors> {
         let all_failed = self.count >= replicas.attempts_per_round();
-        (all_failed && !self.auth_errors.is_empty())
-            .then(|| AttemptErrors(self.auth_errors.clone()))
+        if !all_failed || self.auth_errors.is_empty() {
+            return None;
+        }
+        Some(AttemptErrors(self.auth_errors.clone()))
     }
 }
 

@@ -43,8 +43,11 @@ pub(crate) fn check_can_serve(credentials: &Credentials) -> Result<(), Error> {
 
 /// Returns a service's SPIFFE ID in this process's trust domain.
 pub(crate) fn service_identity(credentials: &Credentials, service: &str) -> String {
-    let own = credentials.current();
-    let domain = own.identity().trust_domain().unwrap_or(TRUST_DOMAIN);
+    let certificate = credentials.current();
+    let domain = certificate
+        .identity()
+        .trust_domain()
+        .unwrap_or(TRUST_DOMAIN);
     format!("spiffe://{domain}/service/{service}")
 }
 

@@ -15,8 +15,8 @@ pub struct Clients {
     /// Number of registration attempts that failed because of
     /// [`FakeRegistry::reject_registrations`](crate::FakeRegistry::reject_registrations).
     pub rejected_registrations: u64,
-    pub(crate) loads: BTreeMap<(String, String), ReportedLoad>,
-    pub(crate) instance_errors: BTreeMap<(String, String), u64>,
+    pub(crate) loads: BTreeMap<GroupKey, ReportedLoad>,
+    pub(crate) instance_errors: BTreeMap<InstanceKey, u64>,
 }
 
 /// A connected caller.
@@ -62,6 +62,36 @@ pub struct ReportedLoad {
     pub latency_total: Duration,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct GroupKey {
+    service: String,
+    group: String,
+}
+
+impl GroupKey {
+    pub(crate) fn new(service: &str, group: &str) -> Self {
+        Self {
+            service: service.to_owned(),
+            group: group.to_owned(),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct InstanceKey {
+    pub(crate) service: String,
+    pub(crate) id: String,
+}
+
+impl InstanceKey {
+    pub(crate) fn new(service: &str, id: &str) -> Self {
+        Self {
+            service: service.to_owned(),
+            id: id.to_owned(),
+        }
+    }
+}
+
 impl Clients {
     /// Returns the latest revision that every caller of `service` has acknowledged, or `None` if it
     /// has no callers.
@@ -74,13 +104,13 @@ impl Clients {
 
     /// Returns the total load that callers have reported for a group.
     pub fn load(&self, service: &str, group: &str) -> ReportedLoad {
-        let key = (service.to_owned(), group.to_owned());
+        let key = GroupKey::new(service, group);
         self.loads.get(&key).copied().unwrap_or_default()
     }
 
     /// Returns the number of failed requests that callers have reported for an instance.
     pub fn instance_errors(&self, service: &str, id: &str) -> u64 {
-        let key = (service.to_owned(), id.to_owned());
+        let key = InstanceKey::new(service, id);
         self.instance_errors.get(&key).copied().unwrap_or_default()
     }
 

@@ -35,6 +35,9 @@ struct Session {
     sent_revisions: BTreeMap<String, u64>,
 }
 
+/// The client disconnected or violated the protocol.
+struct StreamEnded;
+
 #[tonic::async_trait]
 impl Discovery for FakeDiscovery {
     type WatchStream = ResponseStream<wire::WatchResponse>;
@@ -60,9 +63,9 @@ impl Discovery for FakeDiscovery {
     ) -> Result<Response<wire::ResolveResponse>, Status> {
         let service = request.into_inner().service;
         let state = self.0.state();
-        let found = state.service(&service).map(FakeService::encode_view);
-        let update = found
-            .ok_or_else(|| Status::not_found(format!("service {service} is not registered")))?;
+        let view = state.service(&service).map(FakeService::encode_view);
+        let update =
+            view.ok_or_else(|| Status::not_found(format!("service {service} is not registered")))?;
         Ok(Response::new(wire::ResolveResponse {
             result: Some(wire::resolve_response::Result::View(update)),
             possibly_stale: false,
@@ -97,16 +100,21 @@ impl Session {
     async fn run(mut self, mut requests: Streaming<wire::WatchRequest>) {
         let mut published = self.shared.published.subscribe();
         loop {
-            let keep_running = tokio::select! {
-                () = self.sender.closed() => false,
+            let result = tokio::select! {
+                () = self.sender.closed() => break,
                 request = requests.message() => match request {
-                    Ok(Some(wire::WatchRequest { kind: Some(request) })) => self.on_request(request).await,
-                    Ok(Some(_)) => true,
-                    Ok(None) | Err(_) => false,
+                    Ok(Some(wire::WatchRequest { kind: Some(kind) })) => {
+                        self.on_request(kind).await
+                    }
+                    Ok(Some(_)) => Ok(()),
+                    Ok(None) | Err(_) => break,
                 },
-                changed = published.changed() => changed.is_ok() && self.send_changes().await,
+                changed = published.changed() => match changed {
+                    Ok(()) => self.send_changes().await,
+                    Err(_) => break,
+                },
             };
-            if !keep_running {
+            if result.is_err() {
                 break;
             }
         }
@@ -116,13 +124,12 @@ impl Session {
         }
     }
 
-    /// Handles a request, returning `false` if the stream should close.
-    async fn on_request(&mut self, request: RequestKind) -> bool {
+    async fn on_request(&mut self, request: RequestKind) -> Result<(), StreamEnded> {
         let Some(stream_id) = self.stream_id else {
             let RequestKind::Hello(hello) = request else {
                 let status = Status::invalid_argument("the first message must be hello");
                 let _ = self.sender.send(Err(status)).await;
-                return false;
+                return Err(StreamEnded);
             };
 
             let (stream_id, welcome) = self.shared.update(|state| state.add_caller(hello));
@@ -132,27 +139,7 @@ impl Session {
 
         let shared = Arc::clone(&self.shared);
         match request {
-            RequestKind::Subscribe(known) => {
-                let response = shared.update(|state| {
-                    state.subscribe_caller(stream_id, &known.service);
-                    state.view_response(&known.service)
-                });
-                self.sent_revisions
-                    .insert(known.service.clone(), revision(&response));
-
-                let is_known = matches!(&response, ResponseKind::View(view)
-                    if view.revision == known.known_revision
-                        && view.checksum == known.known_checksum);
-                let response = if is_known {
-                    ResponseKind::Unchanged(wire::Unchanged {
-                        service: known.service,
-                        revision: known.known_revision,
-                    })
-                } else {
-                    response
-                };
-                return self.send(response).await;
-            }
+            RequestKind::Subscribe(subscribe) => self.on_subscribe(stream_id, subscribe).await?,
             RequestKind::Unsubscribe(unsubscribe) => {
                 self.sent_revisions.remove(&unsubscribe.service);
                 shared.update(|state| state.unsubscribe_caller(stream_id, &unsubscribe.service));
@@ -161,32 +148,60 @@ impl Session {
             RequestKind::LoadReports(reports) => {
                 shared.update(|state| state.record_load_reports(reports))
             }
-            RequestKind::Hello(_) => return false,
+            RequestKind::Hello(_) => return Err(StreamEnded),
         }
-        true
+        Ok(())
     }
 
-    /// Sends any changed views, returning `false` if the stream has closed.
-    async fn send_changes(&mut self) -> bool {
+    /// Sends the service's view, or `Unchanged` if the caller already has it.
+    async fn on_subscribe(
+        &mut self,
+        stream_id: u64,
+        request: wire::Subscribe,
+    ) -> Result<(), StreamEnded> {
+        let response = self.shared.update(|state| {
+            state.subscribe_caller(stream_id, &request.service);
+            state.view_response(&request.service)
+        });
+        self.sent_revisions
+            .insert(request.service.clone(), revision(&response));
+
+        let is_unchanged = matches!(&response, ResponseKind::View(view)
+            if view.revision == request.known_revision && view.checksum == request.known_checksum);
+        if !is_unchanged {
+            return self.send(response).await;
+        }
+
+        let unchanged = wire::Unchanged {
+            service: request.service,
+            revision: request.known_revision,
+        };
+        self.send(ResponseKind::Unchanged(unchanged)).await
+    }
+
+    /// Sends the views that have changed since they were last sent.
+    async fn send_changes(&mut self) -> Result<(), StreamEnded> {
         let services: Vec<String> = self.sent_revisions.keys().cloned().collect();
         for service in services {
             let response = self.shared.state().view_response(&service);
-            let newest = revision(&response);
-            if self.sent_revisions.insert(service, newest) != Some(newest)
-                && !self.send(response).await
-            {
-                return false;
+            let current_revision = revision(&response);
+            let sent_revision = self.sent_revisions.insert(service, current_revision);
+            if sent_revision != Some(current_revision) {
+                self.send(response).await?;
             }
         }
-        true
+        Ok(())
     }
 
-    async fn send(&self, kind: ResponseKind) -> bool {
+    async fn send(&self, kind: ResponseKind) -> Result<(), StreamEnded> {
         let response = wire::WatchResponse {
             kind: Some(kind),
             possibly_stale: false,
         };
-        self.sender.send(Ok(response)).await.is_ok()
+        self.sender
+            .send(Ok(response))
+            .await
+            .map_err(|_| StreamEnded)
     }
 }
 

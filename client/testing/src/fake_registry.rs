@@ -44,7 +44,7 @@ const INITIAL_CLUSTER_ID: u64 = 1;
 pub struct FakeRegistry {
     address: SocketAddr,
     shared: Arc<Shared>,
-    running: Option<ServerHandle>,
+    server: Option<ServerHandle>,
     /// Prevents other tests from taking the port while the registry is stopped.
     _reservation: Option<TcpSocket>,
 }
@@ -53,7 +53,7 @@ pub struct FakeRegistry {
 struct ServerHandle {
     mode: watch::Sender<Mode>,
     accept_task: JoinHandle<()>,
-    serving: JoinHandle<()>,
+    serve_task: JoinHandle<()>,
 }
 
 impl FakeRegistry {
@@ -77,7 +77,7 @@ impl FakeRegistry {
         Ok(Self {
             address,
             _reservation: reservation,
-            running: Some(ServerHandle::start(listener, &shared)),
+            server: Some(ServerHandle::start(listener, &shared)),
             shared,
         })
     }
@@ -112,12 +112,11 @@ impl FakeRegistry {
         change: impl FnOnce(&mut FakeService),
     ) -> Result<u64, Error> {
         self.shared.update(|state| {
-            let known = state.service(service).cloned();
-            let mut changed = known.ok_or_else(|| {
+            let mut definition = state.service(service).cloned().ok_or_else(|| {
                 Error::NotFound(format!("service {service:?} was never published"))
             })?;
-            change(&mut changed);
-            state.publish(changed)
+            change(&mut definition);
+            state.publish(definition)
         })
     }
 
@@ -143,21 +142,21 @@ impl FakeRegistry {
         description: &str,
         condition: impl Fn(&Clients) -> bool,
     ) -> Result<Clients, Error> {
-        let mut changed = self.shared.changed.subscribe();
-        let fulfilled = async {
+        let mut changes = self.shared.changed.subscribe();
+        let wait = async {
             loop {
-                changed.borrow_and_update();
+                changes.borrow_and_update();
                 let clients = self.clients();
                 if condition(&clients) {
                     return clients;
                 }
-                if changed.changed().await.is_err() {
+                if changes.changed().await.is_err() {
                     pending::<()>().await;
                 }
             }
         };
 
-        timeout(WAIT_TIMEOUT, fulfilled)
+        timeout(WAIT_TIMEOUT, wait)
             .await
             .map_err(|_| Error::DeadlineExceeded {
                 waiting_for: format!("{description} (clients: {:?})", self.clients()),
@@ -206,8 +205,8 @@ impl FakeRegistry {
     ///
     /// State is preserved for [`restart`](Self::restart).
     pub async fn stop(&mut self) {
-        if let Some(running) = self.running.take() {
-            running.stop().await;
+        if let Some(server) = self.server.take() {
+            server.stop().await;
         }
     }
 
@@ -227,7 +226,7 @@ impl FakeRegistry {
                 Err(_) => sleep(BIND_BACKOFF).await,
             }
         };
-        self.running = Some(ServerHandle::start(listener, &self.shared));
+        self.server = Some(ServerHandle::start(listener, &self.shared));
         Ok(())
     }
 
@@ -235,13 +234,13 @@ impl FakeRegistry {
     ///
     /// While unresponsive, the registry accepts connections but doesn't read from or write to them.
     pub fn set_unresponsive(&self, unresponsive: bool) {
-        if let Some(running) = &self.running {
+        if let Some(server) = &self.server {
             let mode = if unresponsive {
                 Mode::Unresponsive
             } else {
                 Mode::Open
             };
-            running.mode.send_replace(mode);
+            server.mode.send_replace(mode);
         }
     }
 }
@@ -272,26 +271,26 @@ impl ServerHandle {
                 shared,
             ))))
             .add_service(RoutingServer::new(FakeRouting(Arc::clone(shared))));
-        let serving = server.serve_with_incoming(ReceiverStream::new(incoming));
-        let serving = tokio::spawn(async move {
+        let serve = server.serve_with_incoming(ReceiverStream::new(incoming));
+        let serve_task = tokio::spawn(async move {
             // The server runs until this task is aborted.
-            let _ = serving.await;
+            let _ = serve.await;
         });
 
         Self {
             mode,
             accept_task,
-            serving,
+            serve_task,
         }
     }
 
     async fn stop(mut self) {
         self.mode.send_replace(Mode::Reset);
         self.accept_task.abort();
-        self.serving.abort();
+        self.serve_task.abort();
         // Wait for the listener to be dropped, so that new connections are refused on return.
         let _ = (&mut self.accept_task).await;
-        let _ = (&mut self.serving).await;
+        let _ = (&mut self.serve_task).await;
     }
 }
 
@@ -299,6 +298,6 @@ impl Drop for ServerHandle {
     fn drop(&mut self) {
         self.mode.send_replace(Mode::Reset);
         self.accept_task.abort();
-        self.serving.abort();
+        self.serve_task.abort();
     }
 }

@@ -26,8 +26,8 @@ impl Registration for FakeRegistrations {
         request: Request<wire::RegisterRequest>,
     ) -> Result<Response<wire::RegisterResponse>, Status> {
         let request = request.into_inner();
-        let registered = self.0.update(|state| state.register(request));
-        registered.map(Response::new)
+        let result = self.0.update(|state| state.register(request));
+        result.map(Response::new)
     }
 
     async fn register_batch(
@@ -37,7 +37,7 @@ impl Registration for FakeRegistrations {
         let requests = request.into_inner().requests;
         let results = requests.into_iter().map(|request| {
             let registered = self.0.update(|state| state.register(request));
-            let result = registered.map_or_else(rejected, BatchResult::Registered);
+            let result = registered.map_or_else(to_rejection, BatchResult::Registered);
             wire::RegisterBatchResult {
                 result: Some(result),
             }
@@ -71,8 +71,8 @@ impl Registration for FakeRegistrations {
         request: Request<wire::SetStatusRequest>,
     ) -> Result<Response<wire::SetStatusResponse>, Status> {
         let request = request.into_inner();
-        let set = self.0.update(|state| state.set_status(&request));
-        set.map(Response::new)
+        let result = self.0.update(|state| state.set_status(&request));
+        result.map(Response::new)
     }
 
     async fn deregister(
@@ -85,7 +85,7 @@ impl Registration for FakeRegistrations {
     }
 }
 
-fn rejected(status: Status) -> BatchResult {
+fn to_rejection(status: Status) -> BatchResult {
     BatchResult::Rejected(wire::RegisterError {
         code: status.code() as u32,
         message: status.message().to_owned(),

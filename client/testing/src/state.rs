@@ -10,7 +10,7 @@ use trimtab_proto::duration::parse;
 use trimtab_proto::v1::{self as wire, InstanceStatus};
 use wire::watch_response::Kind as ResponseKind;
 
-use crate::clients::{Caller, Clients, RegisteredInstance, ReportedLoad};
+use crate::clients::{Caller, Clients, GroupKey, InstanceKey, RegisteredInstance, ReportedLoad};
 use crate::fake_service::{FakeInstance, FakeService};
 
 use trimtab_client::Error;
@@ -46,14 +46,12 @@ pub(crate) struct State {
     callers: BTreeMap<u64, Caller>,
     /// The most recently assigned watch stream ID.
     last_stream_id: u64,
-    /// Keyed by service and instance ID.
-    leases: BTreeMap<(String, String), Lease>,
-    /// Keyed by service and group.
-    loads: BTreeMap<(String, String), ReportedLoad>,
-    /// Reported error counts, keyed by service and instance ID.
-    instance_errors: BTreeMap<(String, String), u64>,
-    /// Instances that have been asked to shut down, as (service, instance ID) pairs.
-    retiring: BTreeSet<(String, String)>,
+    leases: BTreeMap<InstanceKey, Lease>,
+    loads: BTreeMap<GroupKey, ReportedLoad>,
+    /// Error counts reported by callers.
+    instance_errors: BTreeMap<InstanceKey, u64>,
+    /// Instances that have been asked to shut down.
+    retiring: BTreeSet<InstanceKey>,
     /// If set, registrations are rejected with this reason.
     pub(crate) rejection: Option<String>,
     rejected_registrations: u64,
@@ -77,15 +75,16 @@ impl Shared {
     /// Applies `change` to the state and wakes any waiting tasks.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
-        let before = state.revision;
-        let changed = change(&mut state);
-        let has_new_revision = state.revision != before;
+        let previous_revision = state.revision;
+        let result = change(&mut state);
+        let has_new_revision = state.revision != previous_revision;
         drop(state);
+
         if has_new_revision {
             self.published.send_modify(|count| *count += 1);
         }
         self.changed.send_modify(|count| *count += 1);
-        changed
+        result
     }
 }
 
@@ -127,7 +126,7 @@ impl State {
 
     pub(crate) fn view_response(&self, service: &str) -> ResponseKind {
         match self.services.get(service) {
-            Some(found) => ResponseKind::View(found.encode_view()),
+            Some(service) => ResponseKind::View(service.encode_view()),
             None => ResponseKind::Absent(wire::Absent {
                 service: service.to_owned(),
                 revision: self.revision,
@@ -189,7 +188,7 @@ impl State {
 
     pub(crate) fn record_load_reports(&mut self, reports: wire::LoadReports) {
         for report in reports.instance_errors {
-            let instance = (report.service, report.instance_id);
+            let instance = InstanceKey::new(&report.service, &report.instance_id);
             let errors = self.instance_errors.entry(instance).or_default();
             *errors = errors.saturating_add(report.errors);
         }
@@ -197,7 +196,7 @@ impl State {
         for report in reports.loads {
             let load = self
                 .loads
-                .entry((report.service, report.group))
+                .entry(GroupKey::new(&report.service, &report.group))
                 .or_default();
             let latency = report.latency_total.as_ref().and_then(parse);
             load.requests = load.requests.saturating_add(report.requests);
@@ -311,7 +310,8 @@ impl State {
                 ttl,
                 keepalives: 0,
             };
-            self.leases.insert((request.service.clone(), id), lease);
+            self.leases
+                .insert(InstanceKey::new(&request.service, &id), lease);
         }
 
         let interval = self.keepalive_interval.unwrap_or(ttl / 3);
@@ -330,7 +330,7 @@ impl State {
             ..wire::KeepaliveResponse::default()
         };
         for reference in request.leases {
-            let key = (reference.service.clone(), reference.instance_id.clone());
+            let key = InstanceKey::new(&reference.service, &reference.instance_id);
             let lease = self.leases.get_mut(&key);
             match lease.filter(|lease| lease.number == reference.lease) {
                 None => response.lost.push(reference),
@@ -349,7 +349,7 @@ impl State {
         &mut self,
         request: &wire::SetStatusRequest,
     ) -> Result<wire::SetStatusResponse, Status> {
-        let (service, id) = self.lease_holder(request.lease.as_ref())?;
+        let InstanceKey { service, id } = self.lease_holder(request.lease.as_ref())?;
         let status = match request.status() {
             status @ (InstanceStatus::Starting
             | InstanceStatus::Ready
@@ -370,14 +370,14 @@ impl State {
 
     pub(crate) fn deregister(&mut self, request: &wire::DeregisterRequest) -> u64 {
         match self.lease_holder(request.lease.as_ref()) {
-            Ok((service, id)) => self.expire(&service, &id),
+            Ok(InstanceKey { service, id }) => self.expire(&service, &id),
             Err(_) => self.revision,
         }
     }
 
     /// Removes an instance and its lease.
     pub(crate) fn expire(&mut self, service: &str, id: &str) -> u64 {
-        let key = (service.to_owned(), id.to_owned());
+        let key = InstanceKey::new(service, id);
         self.leases.remove(&key);
         self.retiring.remove(&key);
         self.change(service, |service| {
@@ -386,13 +386,13 @@ impl State {
     }
 
     pub(crate) fn retire(&mut self, service: &str, id: &str) {
-        self.retiring.insert((service.to_owned(), id.to_owned()));
+        self.retiring.insert(InstanceKey::new(service, id));
     }
 
-    /// Returns the service and ID of the instance that holds `lease`.
-    fn lease_holder(&self, lease: Option<&wire::LeaseRef>) -> Result<(String, String), Status> {
+    /// Returns the instance that holds `lease`.
+    fn lease_holder(&self, lease: Option<&wire::LeaseRef>) -> Result<InstanceKey, Status> {
         let lease = lease.ok_or_else(|| Status::invalid_argument("lease is required"))?;
-        let key = (lease.service.clone(), lease.instance_id.clone());
+        let key = InstanceKey::new(&lease.service, &lease.instance_id);
         let number = self.leases.get(&key).map(|lease| lease.number);
         if number == Some(lease.lease) {
             return Ok(key);
@@ -408,12 +408,13 @@ impl State {
 
 impl State {
     pub(crate) fn clients(&self) -> Clients {
-        let registrations = self.leases.iter().filter_map(|((service, id), lease)| {
+        let registrations = self.leases.iter().filter_map(|(key, lease)| {
+            let InstanceKey { service, id } = key;
             let mut instances = self.services.get(service)?.instances();
-            let found = instances.find(|instance| instance.id == *id)?;
+            let instance = instances.find(|instance| instance.id == *id)?;
             Some(RegisteredInstance {
                 service: service.clone(),
-                instance: found.to_wire(),
+                instance: instance.to_wire(),
                 ttl: lease.ttl,
                 keepalives: lease.keepalives,
             })

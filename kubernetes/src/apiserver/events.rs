@@ -41,12 +41,18 @@ impl Event {
     }
 }
 
-/// Creates or updates an Event. Returns `true` if it was created.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteOutcome {
+    Created,
+    Updated,
+}
+
+/// Creates or updates an Event.
 pub(crate) async fn write(
     client: Client,
     object: ObjectReference,
     event: &Event,
-) -> kube::Result<bool> {
+) -> kube::Result<WriteOutcome> {
     let events = Api::namespaced(client, object.namespace.as_deref().unwrap_or_default());
     let name = format!(
         "{}.{}",
@@ -60,7 +66,7 @@ pub(crate) async fn write(
     } else {
         "Normal"
     };
-    let new = v1::Event {
+    let resource = v1::Event {
         metadata: ObjectMeta {
             name: Some(name.clone()),
             ..ObjectMeta::default()
@@ -79,12 +85,13 @@ pub(crate) async fn write(
         ..v1::Event::default()
     };
 
-    match events.create(&PostParams::default(), &new).await {
+    match events.create(&PostParams::default(), &resource).await {
+        Ok(_) => Ok(WriteOutcome::Created),
         Err(kube::Error::Api(status)) if status.is_already_exists() => {
             let patch = Patch::Merge(json!({ "message": event.message, "lastTimestamp": now }));
             events.patch(&name, &PatchParams::default(), &patch).await?;
-            Ok(false)
+            Ok(WriteOutcome::Updated)
         }
-        created => created.map(|_| true),
+        Err(error) => Err(error),
     }
 }

@@ -41,6 +41,12 @@ const LIST_SERVICES_INTERVAL: Duration = Duration::from_secs(15);
 
 type Updates = mpsc::Sender<(String, Update)>;
 
+struct WatchFailure {
+    error: String,
+    /// Whether the initial Pod list had completed.
+    was_listed: bool,
+}
+
 /// Keeps `sets` and `warnings` up to date as Pods change. Never returns.
 pub(crate) async fn run(
     client: Client,
@@ -106,18 +112,18 @@ fn warning_writes(inventory: &Inventory) -> DesiredWrites {
 /// delays registration.
 async fn list_services(client: Client, namespace: String, updates: Updates) {
     let services = Request::new(format!("/api/v1/namespaces/{namespace}/services"));
-    let mut has_failed = false;
+    let mut has_warned = false;
     while let Ok(request) = services.list(&ListParams::default().match_any()) {
-        let listed = client.request::<ServiceList>(request).await;
-        let is_logged = std::mem::replace(&mut has_failed, listed.is_err());
-        match listed {
+        match client.request::<ServiceList>(request).await {
             Ok(list) => {
+                has_warned = false;
                 let _stopping = updates
                     .send((namespace.clone(), Update::Services(list.items)))
                     .await;
             }
-            Err(_) if is_logged => {}
+            Err(_) if has_warned => {}
             Err(error) => {
+                has_warned = true;
                 tracing::warn!(%namespace, "failed to list Services: {}", describe(&error))
             }
         }
@@ -135,7 +141,8 @@ async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
     loop {
         let started = Instant::now();
         let pods = Api::namespaced(client.clone(), &namespace);
-        let (error, was_listed) = watch_until_failure(pods, &namespace, &updates).await;
+        let WatchFailure { error, was_listed } =
+            watch_until_failure(pods, &namespace, &updates).await;
 
         let problem = format!("failed to watch Pods in namespace {namespace}: {error}");
         if was_listed || problem != last_logged_problem {
@@ -153,8 +160,8 @@ async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
     }
 }
 
-/// Runs a watcher until it fails. Returns the error and whether the initial list completed.
-async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates) -> (String, bool) {
+/// Runs a watcher until it fails.
+async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates) -> WatchFailure {
     let config = watcher::Config::default()
         .labels(SERVICE)
         .page_size(POD_PAGE_SIZE);
@@ -162,7 +169,7 @@ async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates)
 
     let mut list = Vec::new();
     let mut was_listed = false;
-    loop {
+    let error = loop {
         let update = match events.next().await {
             Some(Ok(Event::Init)) => {
                 list.clear();
@@ -179,9 +186,11 @@ async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates)
             }
             Some(Ok(Event::Apply(pod))) => Update::Changed(Box::new(PodSummary::from_pod(&pod))),
             Some(Ok(Event::Delete(pod))) => Update::Deleted(pod.name_any()),
-            Some(Err(error)) => return (describe(&error), was_listed),
-            None => return ("watch stream closed".to_owned(), was_listed),
+            Some(Err(error)) => break describe(&error),
+            None => break "watch stream closed".to_owned(),
         };
         let _stopping = updates.send((namespace.to_owned(), update)).await;
-    }
+    };
+
+    WatchFailure { error, was_listed }
 }

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::apiserver::describe;
-use crate::apiserver::events::{self, Event, REFRESH_INTERVAL};
+use crate::apiserver::events::{self, Event, REFRESH_INTERVAL, WriteOutcome};
 use crate::pod::health::READINESS_GATE;
 use crate::pod::object::Pod;
 use crate::pod::{PodRef, Warning};
@@ -94,11 +94,12 @@ async fn attempt_write(
         Err(error) => describe(&error),
     };
 
-    match &write {
-        _ if last_backoff.is_some() => {}
-        Write::OpenGate(pod) => tracing::warn!(%pod, "failed to open readiness gate: {error}"),
-        Write::Warn(pod, Warning { message, .. }) => {
-            tracing::warn!(%pod, "failed to create Event {message:?}: {error}");
+    if last_backoff.is_none() {
+        match &write {
+            Write::OpenGate(pod) => tracing::warn!(%pod, "failed to open readiness gate: {error}"),
+            Write::Warn(pod, Warning { message, .. }) => {
+                tracing::warn!(%pod, "failed to create Event {message:?}: {error}");
+            }
         }
     }
 
@@ -136,7 +137,8 @@ async fn record_warning(client: Client, pod: &PodRef, warning: &Warning) -> kube
     };
 
     let Warning { reason, message } = warning;
-    if events::write(client, object, &Event::warning(reason, message)).await? {
+    let outcome = events::write(client, object, &Event::warning(reason, message)).await?;
+    if outcome == WriteOutcome::Created {
         tracing::warn!(%pod, "{message}");
     }
     Ok(())

@@ -36,6 +36,11 @@ struct Entry {
     refresh_at: Option<Instant>,
 }
 
+struct NodeZone {
+    node: String,
+    zone: String,
+}
+
 /// Publishes each `desired` Node's zone, which is empty if the Node has no zone label or has never
 /// been read successfully.
 pub(super) async fn run(
@@ -73,7 +78,7 @@ impl Zones {
         let mut lookups = Vec::new();
         for node in nodes {
             let entry = self.nodes.entry(node.clone()).or_default();
-            if entry.refresh_at <= Some(now) {
+            if entry.refresh_at.is_none_or(|at| at <= now) {
                 // Schedule a retry up front. A successful lookup overwrites it below.
                 entry.refresh_at = Some(now + REFRESH_AFTER_FAILURE);
                 lookups.push(look_up_zone(self.api.clone(), node));
@@ -85,7 +90,7 @@ impl Zones {
         let mut lookups = stream::iter(lookups).buffer_unordered(CONCURRENT_LOOKUPS_MAX);
         while let Ok(Some(result)) = timeout_at(now + LOOKUP_TIMEOUT, lookups.next()).await {
             match result {
-                Ok((node, zone)) => {
+                Ok(NodeZone { node, zone }) => {
                     let refresh_at = Some(now + REFRESH_AFTER_SUCCESS);
                     self.nodes.insert(node, Entry { zone, refresh_at });
                     missing -= 1;
@@ -102,7 +107,7 @@ impl Zones {
 }
 
 /// Returns a Node's name and zone, retrying on every error except 403 Forbidden.
-async fn look_up_zone(api: Api<Node>, node: String) -> kube::Result<(String, String)> {
+async fn look_up_zone(api: Api<Node>, node: String) -> kube::Result<NodeZone> {
     let metadata = loop {
         match api.get_metadata_opt(&node).await {
             Ok(metadata) => break metadata,
@@ -113,5 +118,8 @@ async fn look_up_zone(api: Api<Node>, node: String) -> kube::Result<(String, Str
         }
     };
     let zone = metadata.and_then(|metadata| metadata.labels().get(ZONE_LABEL).cloned());
-    Ok((node, zone.unwrap_or_default()))
+    Ok(NodeZone {
+        node,
+        zone: zone.unwrap_or_default(),
+    })
 }

@@ -13,16 +13,18 @@ use crate::argo::service_state::{ServiceState, is_live};
 
 /// Returns an Event describing the new release's current step or verdict.
 pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event> {
-    let (rollout, canary) = service
-        .latest_rollout()
-        .filter(|(_, canary)| *canary == argo.new.group)?;
+    let (rollout, canary) = service.latest_rollout()?;
+    if canary != argo.new.group {
+        return None;
+    }
+
     let matches_pause = argo.pause.as_ref() == Some(&rollout.reason);
     // Don't report an earlier attempt's verdict during a retry.
-    if !(is_live(rollout)
+    let is_current_attempt = is_live(rollout)
         || matches_pause
         || argo.is_aborted
-        || service.completed_rollout().is_some())
-    {
+        || service.completed_rollout().is_some();
+    if !is_current_attempt {
         return None;
     }
 
@@ -30,8 +32,8 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
     let reason = &rollout.message;
     let steps = &rollout.plan().steps_basis_points;
     let step = rollout.step.map_or(0, |step| step as usize + 1);
-    let share = step.checked_sub(1).and_then(|index| steps.get(index));
-    let share = Percent::from_basis_points(share.copied().unwrap_or_default());
+    let basis_points = rollout.step.and_then(|index| steps.get(index as usize));
+    let share = Percent::from_basis_points(basis_points.copied().unwrap_or_default());
     let commands = |verb| {
         format!(
             "To continue: trimtab rollout {verb} {name} {canary}. To roll back: trimtab rollback \
@@ -91,7 +93,7 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
 }
 
 /// Returns an Event for a completed action, unless [`progress`] already covers it.
-pub(super) fn for_completed_action(
+pub(super) fn action_completed(
     action: &Action,
     argo: &Releases,
     before: &ServiceState,

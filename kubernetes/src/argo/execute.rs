@@ -15,6 +15,14 @@ use crate::argo::object::ArgoRollout;
 use crate::argo::releases::Releases;
 use crate::argo::service_state::ServiceState;
 
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ActionOutcome {
+    Applied,
+    /// Nothing was done, because the Rollout or service has changed since it was read and the
+    /// action may no longer be appropriate.
+    Outdated,
+}
+
 /// Why an action failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExecuteError {
@@ -25,19 +33,16 @@ pub(super) enum ExecuteError {
 }
 
 impl Controller {
-    /// Executes an action.
-    ///
-    /// Returns `false` without acting if the Rollout or service has changed since it was read,
-    /// because the action may no longer be appropriate.
+    /// Executes an action, unless the state that it was based on has changed.
     pub(super) async fn execute(
         &self,
         argo: &ArgoRollout,
         releases: &Releases,
         state: &ServiceState,
         action: &Action,
-    ) -> Result<bool, ExecuteError> {
+    ) -> Result<ActionOutcome, ExecuteError> {
         if !self.is_up_to_date(argo, releases).await? {
-            return Ok(false);
+            return Ok(ActionOutcome::Outdated);
         }
         tracing::debug!(service = %releases.service, "trying to {action}");
 
@@ -72,8 +77,8 @@ impl Controller {
         };
 
         match result {
-            Ok(()) => Ok(true),
-            Err(Error::Conflict(_)) => Ok(false),
+            Ok(()) => Ok(ActionOutcome::Applied),
+            Err(Error::Conflict(_)) => Ok(ActionOutcome::Outdated),
             Err(error) => Err(error.into()),
         }
     }
@@ -172,8 +177,12 @@ impl Controller {
 
     /// Patches the Rollout's status subresource, as Argo's CLI does.
     ///
-    /// The patch is conditional on `resourceVersion`. Returns `false` if the Rollout has changed.
-    async fn patch_status(&self, argo: &ArgoRollout, status: Value) -> Result<bool, ExecuteError> {
+    /// The patch is conditional on `resourceVersion`.
+    async fn patch_status(
+        &self,
+        argo: &ArgoRollout,
+        status: Value,
+    ) -> Result<ActionOutcome, ExecuteError> {
         let patch =
             json!({ "metadata": { "resourceVersion": argo.resource_version() }, "status": status });
         let api = self.api(&argo.namespace().unwrap_or_default());
@@ -185,8 +194,8 @@ impl Controller {
             )
             .await
         {
-            Ok(_) => Ok(true),
-            Err(kube::Error::Api(status)) if status.is_conflict() => Ok(false),
+            Ok(_) => Ok(ActionOutcome::Applied),
+            Err(kube::Error::Api(status)) if status.is_conflict() => Ok(ActionOutcome::Outdated),
             Err(error) => Err(error.into()),
         }
     }

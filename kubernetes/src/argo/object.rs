@@ -17,6 +17,9 @@ pub(super) const ANNOTATION: &str = "trimtab/rollout";
 /// How long old Pods are kept, by default, after all traffic has shifted to the new release.
 pub(super) const TEARDOWN_AFTER: Duration = Duration::from_secs(10 * 60);
 
+/// Maximum length of a plan error, in characters.
+const SUMMARY_LENGTH_MAX: usize = 256;
+
 pub(super) type ArgoRollout = Object<Spec, Status>;
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -107,7 +110,10 @@ pub(super) enum PlanError {
 fn summary(error: &clap::Error) -> String {
     let text = error.to_string();
     let message = text.trim_start_matches("error: ").chars();
-    message.take_while(|c| *c != '\n').take(256).collect()
+    message
+        .take_while(|c| *c != '\n')
+        .take(SUMMARY_LENGTH_MAX)
+        .collect()
 }
 
 /// Returns warnings for settings that could skip canary analysis or stop Pods that are in use.

@@ -41,17 +41,32 @@ pub(super) struct Release {
     pub(super) ready: usize,
 }
 
+/// The sync controller can't manage the Rollout in its current state.
+#[derive(Debug)]
+pub(super) struct Unmanaged {
+    /// Set if an operator needs to act.
+    pub(super) warning: Option<Event>,
+}
+
+impl Unmanaged {
+    fn without_warning() -> Self {
+        Self { warning: None }
+    }
+
+    fn with_warning(problem: &str) -> Self {
+        Self {
+            warning: Some(not_managed(problem)),
+        }
+    }
+}
+
 impl Releases {
     /// Finds a Rollout's stable and new releases in `snapshot`.
-    ///
-    /// # Errors
-    /// Fails if the sync controller can't manage this Rollout. The error contains an Event if an
-    /// operator needs to act.
     pub(super) fn new(
         argo: &ArgoRollout,
         source: &str,
         snapshot: &Snapshot,
-    ) -> Result<Self, Option<Event>> {
+    ) -> Result<Self, Unmanaged> {
         let origin = InstanceOrigin {
             source: source.to_owned(),
             namespace: argo.namespace().unwrap_or_default(),
@@ -63,7 +78,7 @@ impl Releases {
             .is_some_and(String::is_empty);
         let status = match &argo.status {
             Some(status) if is_listed && !status.stable_hash.is_empty() => status,
-            _ => return Err(None),
+            _ => return Err(Unmanaged::without_warning()),
         };
 
         let (services, pods) = workload_pods(&origin, snapshot);
@@ -74,25 +89,28 @@ impl Releases {
             .map(|since| format!("Argo paused {} at {since}", status.new_hash));
 
         let Some(annotation) = argo.annotations().get(ANNOTATION) else {
-            let problem = "the trimtab/rollout annotation is missing, so the next release will receive no \
-                 traffic. Add the annotation, or give the Pods a fixed trimtab/group label";
-            return Err(pods
-                .iter()
-                .any(|pod| pod.group == status.stable_hash)
-                .then(|| not_managed(problem)));
+            let is_grouped_by_template = pods.iter().any(|pod| pod.group == status.stable_hash);
+            if !is_grouped_by_template {
+                return Err(Unmanaged::without_warning());
+            }
+            return Err(Unmanaged::with_warning(
+                "the trimtab/rollout annotation is missing, so the next release will receive no \
+                 traffic. Add the annotation, or give the Pods a fixed trimtab/group label",
+            ));
         };
 
         let services: Vec<&str> = services.into_iter().collect();
         let service = match services.as_slice() {
+            [] if pause.is_none() => return Err(Unmanaged::without_warning()),
             [] => {
-                return Err(
-                    pause.map(|_| not_managed("no running Pod has the trimtab/service label"))
-                );
+                return Err(Unmanaged::with_warning(
+                    "no running Pod has the trimtab/service label",
+                ));
             }
             [_] if stable.group == new.group && status.stable_hash != status.new_hash => {
-                return Err(Some(not_managed(
+                return Err(Unmanaged::with_warning(
                     "both releases have the same trimtab/group label. Remove the label",
-                )));
+                ));
             }
             [only] => (*only).to_owned(),
             several => {
@@ -100,7 +118,7 @@ impl Releases {
                     "its Pods belong to multiple services ({})",
                     several.join(" and ")
                 );
-                return Err(Some(not_managed(&problem)));
+                return Err(Unmanaged::with_warning(&problem));
             }
         };
 

@@ -48,32 +48,27 @@ pub(super) fn decide(argo: &Releases, service: &ServiceState) -> Decision {
 /// Any Pod can carry any service label, so the label alone doesn't prove ownership.
 fn ownership_conflict(argo: &Releases, service: &ServiceState) -> Option<String> {
     let name = &argo.service;
-    let origin = &argo.origin;
     if service.status.instances.is_empty() {
         return Some(format!(
             "{name} has no instances. Check the Pods' Events for the cause"
         ));
     }
 
-    service
-        .status
-        .instances
-        .iter()
-        .find_map(|detail| match &detail.origin {
-            None => Some(format!("{name} also has instances that are not Pods")),
-            Some(other)
-                if (&other.source, &other.namespace) != (&origin.source, &origin.namespace) =>
-            {
-                Some(format!(
-                    "{name} has instances in {}/{}",
-                    other.source, other.namespace
-                ))
-            }
-            Some(other) if other != origin && other.workload.starts_with("rollout/") => {
-                Some(format!("{name} also has Pods from {}", other.workload))
-            }
-            Some(_) => None,
-        })
+    for detail in &service.status.instances {
+        let Some(origin) = &detail.origin else {
+            return Some(format!("{name} also has instances that are not Pods"));
+        };
+        if origin.source != argo.origin.source || origin.namespace != argo.origin.namespace {
+            return Some(format!(
+                "{name} has instances in {}/{}",
+                origin.source, origin.namespace
+            ));
+        }
+        if *origin != argo.origin && origin.workload.starts_with("rollout/") {
+            return Some(format!("{name} also has Pods from {}", origin.workload));
+        }
+    }
+    None
 }
 
 fn next_action(argo: &Releases, service: &ServiceState) -> Next {
@@ -173,10 +168,12 @@ fn replaced_before_teardown<'a>(argo: &'a Releases, service: &ServiceState) -> O
 }
 
 fn decide_start(argo: &Releases, service: &ServiceState) -> Next {
-    let mut analyzed = service.rollouts.iter().flat_map(|rollout| &rollout.targets);
-    if service.is_rolled_back(&argo.new.group)
-        && !analyzed.any(|target| target.canary == argo.new.group)
-    {
+    let was_analyzed = service
+        .rollouts
+        .iter()
+        .flat_map(|rollout| &rollout.targets)
+        .any(|target| target.canary == argo.new.group);
+    if service.is_rolled_back(&argo.new.group) && !was_analyzed {
         return Err(events::rolled_back_early(argo));
     }
 
@@ -197,14 +194,17 @@ fn decide_switch(argo: &Releases, service: &ServiceState) -> Next {
         group => group.map_or(0, |group| group.ready as usize),
     };
 
-    let serving = service
+    let largest_active_size = service
         .status
         .groups
         .iter()
         .filter(|group| service.weight(&group.name) > 0)
         .map(|group| group.ready as usize)
         .max();
-    let needed = argo.replicas.min(serving.unwrap_or_default()).max(1);
+    let needed = argo
+        .replicas
+        .min(largest_active_size.unwrap_or_default())
+        .max(1);
 
     if ready < needed {
         return Err(events::stable_not_ready(argo, ready, needed));
@@ -236,8 +236,8 @@ fn decide_finish(argo: &Releases, service: &ServiceState) -> Next {
         }
     }
 
-    let planned = argo.plan.as_ref().ok().and_then(|plan| plan.teardown_after);
-    let delay = planned.unwrap_or(TEARDOWN_AFTER);
+    let planned_delay = argo.plan.as_ref().ok().and_then(|plan| plan.teardown_after);
+    let delay = planned_delay.unwrap_or(TEARDOWN_AFTER);
     if service.route_age < delay {
         return Err(events::switched_manually(argo, service, delay));
     }

@@ -41,7 +41,7 @@ impl ServiceState {
     }
 
     pub(super) fn group(&self, name: &str) -> Option<&GroupStatus> {
-        self.status.groups.iter().find(|group| group.name == name)
+        self.status.group(name)
     }
 
     pub(super) fn is_rolled_back(&self, name: &str) -> bool {
@@ -50,13 +50,7 @@ impl ServiceState {
     }
 
     pub(super) fn weight(&self, group: &str) -> u32 {
-        let found = self
-            .status
-            .route()
-            .weights
-            .iter()
-            .find(|weight| weight.group == group);
-        found.map_or(0, |weight| weight.basis_points)
+        self.status.route().weight(group)
     }
 
     pub(super) fn has_all_traffic(&self, group: &str) -> bool {

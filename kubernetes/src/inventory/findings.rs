@@ -14,8 +14,11 @@ pub(super) fn bypasses<'a>(
     services: &'a [Service],
 ) -> HashMap<&'a PodRef, &'a str> {
     let mut by_service = BTreeMap::<_, Vec<_>>::new();
-    for pod in pods {
-        by_service.entry(&pod.1.service).or_default().push(*pod);
+    for &(reference, pod) in pods {
+        by_service
+            .entry(&pod.service)
+            .or_default()
+            .push((reference, pod));
     }
 
     let has_multiple_groups = |pods: &Pods<'_>| {
@@ -25,13 +28,17 @@ pub(super) fn bypasses<'a>(
     let mut bypassed_pods = HashMap::new();
     for pods in by_service.values().filter(|pods| has_multiple_groups(pods)) {
         for service in services {
-            let reached: Vec<_> = pods
+            let selected_pods: Vec<_> = pods
                 .iter()
                 .copied()
                 .filter(|(_, pod)| service.reaches(pod))
                 .collect();
-            if has_multiple_groups(&reached) {
-                bypassed_pods.extend(reached.into_iter().map(|(pod, _)| (pod, service.name())));
+            if has_multiple_groups(&selected_pods) {
+                bypassed_pods.extend(
+                    selected_pods
+                        .into_iter()
+                        .map(|(pod, _)| (pod, service.name())),
+                );
             }
         }
     }
@@ -39,7 +46,7 @@ pub(super) fn bypasses<'a>(
 }
 
 pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a PodRef, Warning)> {
-    let bypassed = bypasses(pods, services).into_iter().map(|(pod, service)| {
+    let bypass_warnings = bypasses(pods, services).into_iter().map(|(pod, service)| {
         let message = format!(
             "Service {service} selects Pods from multiple groups, so its traffic bypasses the \
              weights and can reach dark or rolled-back releases. Point it at the gateway or \
@@ -54,7 +61,7 @@ pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a
         )
     });
 
-    let replacing = replacements(pods).map(|pod| {
+    let replacement_warnings = replacements(pods).map(|pod| {
         let message =
             "Not analyzed: Kubernetes is replacing this group's Pods in place. To use canary \
              analysis, run each release as a separate Deployment with its own trimtab/group"
@@ -68,7 +75,7 @@ pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a
         )
     });
 
-    bypassed.chain(replacing).collect()
+    bypass_warnings.chain(replacement_warnings).collect()
 }
 
 /// Returns the Pods created by a rolling update. A Pod qualifies if the oldest Pod in its workload

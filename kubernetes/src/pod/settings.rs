@@ -18,6 +18,12 @@ const PROTOCOL: &str = "trimtab/protocol";
 const METRICS: &str = "trimtab/metrics";
 const SERVES_TLS: &str = "trimtab/serves-tls";
 
+const DEFAULT_GROUP: &str = "main";
+const DEFAULT_CAPACITY: u32 = 100;
+
+/// How many characters of an invalid value a warning quotes.
+const QUOTED_LENGTH_MAX: usize = 64;
+
 /// Describes the names that [`is_name`] accepts, for error messages.
 pub(crate) const NAME_RULE: &str =
     "1 to 63 characters from [a-z0-9._-], starting and ending with a letter or digit";
@@ -91,11 +97,15 @@ impl Settings {
         let serves_tls = annotations.read(SERVES_TLS, "true or false", |v| v.parse().ok())?;
 
         let rule = format!("off, {}", metrics_endpoint::RULE);
-        let metrics_annotation = annotations.read(METRICS, &rule, |value| match value {
-            "off" => Some(None),
-            _ => metrics_endpoint::parse(value).map(|_| Some(value.to_owned())),
+        let metrics_annotation = annotations.read(METRICS, &rule, |value| {
+            let is_valid = value == "off" || metrics_endpoint::parse(value).is_some();
+            is_valid.then(|| value.to_owned())
         })?;
-        let metrics = metrics_annotation.unwrap_or_else(|| prometheus_endpoint(pod));
+        let metrics = match metrics_annotation {
+            Some(value) if value == "off" => None,
+            Some(endpoint) => Some(endpoint),
+            None => prometheus_endpoint(pod),
+        };
         let probes = metrics.as_ref().and_then(|_| probe_paths(pod));
 
         let metadata = [
@@ -105,9 +115,9 @@ impl Settings {
         ];
         Ok(Self {
             service: service.ok_or_else(|| labels.invalid(SERVICE, "", NAME_RULE))?,
-            group: group.unwrap_or_else(|| "main".to_owned()),
+            group: group.unwrap_or_else(|| DEFAULT_GROUP.to_owned()),
             port: port.map_or_else(|| infer_port(pod), Ok)?,
-            capacity: capacity.unwrap_or(100),
+            capacity: capacity.unwrap_or(DEFAULT_CAPACITY),
             metadata: metadata
                 .into_iter()
                 .filter_map(|(key, value)| Some((key.to_owned(), value?)))
@@ -132,29 +142,29 @@ impl Pairs<'_> {
 
     fn invalid(&self, key: &str, value: &str, rule: &str) -> Warning {
         // Truncate the value, since annotations can be up to 256 KiB.
-        let value: String = value.chars().take(64).collect();
+        let value: String = value.chars().take(QUOTED_LENGTH_MAX).collect();
         let kind = self.kind;
+        let consequence = if key == SERVICE {
+            "The Pod is not registered"
+        } else {
+            CONSEQUENCE
+        };
         Warning {
             reason: self.reason,
-            message: format!(
-                "Invalid {kind} {key}={value:?}: must be {rule}. {}",
-                if key == SERVICE {
-                    "The Pod is not registered"
-                } else {
-                    CONSEQUENCE
-                }
-            ),
+            message: format!("Invalid {kind} {key}={value:?}: must be {rule}. {consequence}"),
         }
     }
 }
 
 /// Returns whether `value` is a valid service, source or namespace name.
 pub(crate) fn is_name(value: &str) -> bool {
-    let is_end = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     value.len() <= 63
-        && value.starts_with(is_end)
-        && value.ends_with(is_end)
-        && value.chars().all(|c| is_end(c) || "._-".contains(c))
+        && value.starts_with(is_alphanumeric)
+        && value.ends_with(is_alphanumeric)
+        && value
+            .chars()
+            .all(|c| is_alphanumeric(c) || "._-".contains(c))
 }
 
 /// Returns the metrics endpoint from the `prometheus.io/` annotations.
@@ -227,12 +237,12 @@ fn infer_port(pod: &Pod) -> Result<u16, Warning> {
         .flat_map(tcp_ports)
         .filter_map(|port| u16::try_from(port.container_port).ok())
         .collect();
-    let count = ports.len();
-    let containers = pod.spec.containers.len();
+    let port_count = ports.len();
+    let container_count = pod.spec.containers.len();
 
     // Don't guess in a multi-container Pod, where the only declared port may belong to a sidecar.
-    if count == 1
-        && containers == 1
+    if port_count == 1
+        && container_count == 1
         && let Some(port) = ports.pop_first()
     {
         return Ok(port);
@@ -240,8 +250,8 @@ fn infer_port(pod: &Pod) -> Result<u16, Warning> {
     Err(Warning {
         reason: "UnknownPort",
         message: format!(
-            "Cannot determine which port to register (containers: {containers}, TCP ports: \
-             {count}). Set the {PORT} annotation to a port number or name. {CONSEQUENCE}"
+            "Cannot determine which port to register (containers: {container_count}, TCP ports: \
+             {port_count}). Set the {PORT} annotation to a port number or name. {CONSEQUENCE}"
         ),
     })
 }

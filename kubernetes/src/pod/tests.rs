@@ -154,7 +154,7 @@ fn invalid_setting_warns_and_blocks_registration() {
         let keeps = summary
             .running
             .as_ref()
-            .map(|running| running.instance.keep_attributes);
+            .map(|running| running.source_instance.keep_attributes);
         assert_eq!(
             keeps,
             (key != "trimtab/service").then_some(true),

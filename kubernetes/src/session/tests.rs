@@ -30,7 +30,7 @@ impl Stream {
             now: Instant::now(),
         };
         assert_eq!(stream.take_due_requests(), ["heartbeat"]);
-        assert_eq!(stream.receive(state(true)), Outcome::Active(true));
+        assert_eq!(stream.receive(state(true)), Outcome::Active);
         stream
     }
 
@@ -150,7 +150,7 @@ fn standby_only_heartbeats_and_resyncs_on_activation() {
     stream.exchange_after(0);
     stream.now += HEARTBEAT_INTERVAL;
     assert_eq!(stream.take_due_requests(), ["heartbeat"]);
-    assert_eq!(stream.receive(state(false)), Outcome::Active(false));
+    assert_eq!(stream.receive(state(false)), Outcome::Standby);
     assert_eq!(stream.exchange_after(1), ["heartbeat"]);
     assert_eq!(stream.exchange_after(0), ["cart", "[cart]"]);
 }

@@ -24,6 +24,12 @@ const GRPC_NAMES: [&str; 17] = [
 ];
 
 const GRPC_UNKNOWN: u16 = 2;
+const GRPC_DEADLINE_EXCEEDED: u16 = 4;
+const GRPC_RESOURCE_EXHAUSTED: u16 = 8;
+const GRPC_UNIMPLEMENTED: u16 = 12;
+const GRPC_INTERNAL: u16 = 13;
+const GRPC_UNAVAILABLE: u16 = 14;
+const GRPC_DATA_LOSS: u16 = 15;
 
 /// A gRPC status, an HTTP status, or the reason a request got neither. Limited to about 60 distinct
 /// values.
@@ -109,7 +115,8 @@ impl Status {
         };
         (0..)
             .zip(GRPC_NAMES)
-            .find_map(|(code, name)| normalize(name).eq(normalize(label)).then_some(Status(code)))
+            .find(|(_, name)| normalize(name).eq(normalize(label)))
+            .map(|(code, _)| Status(code))
     }
 
     /// Decodes the `status` of a [`RequestCount`](crate::v1::RequestCount), treating unknown values
@@ -130,13 +137,19 @@ impl Status {
     /// Returns the category that this status belongs to.
     #[inline]
     pub fn outcome(self) -> Outcome {
-        match self.0 {
-            0 | 304 | 606 => Outcome::Success,
-            605 => Outcome::Canceled,
-            // The gRPC statuses are UNKNOWN, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, INTERNAL,
-            // UNAVAILABLE and DATA_LOSS.
-            2 | 4 | 8 | 13..=15 | 429 | 500.. => Outcome::Failure,
-            300..400 => Outcome::Redirect,
+        match self {
+            Status::OK | Status::STREAM_CLOSED | Status(304) => Outcome::Success,
+            Status::CANCELED => Outcome::Canceled,
+            Status(
+                GRPC_UNKNOWN
+                | GRPC_DEADLINE_EXCEEDED
+                | GRPC_RESOURCE_EXHAUSTED
+                | GRPC_INTERNAL
+                | GRPC_UNAVAILABLE
+                | GRPC_DATA_LOSS,
+            ) => Outcome::Failure,
+            Status(429 | 500..) => Outcome::Failure,
+            Status(300..400) => Outcome::Redirect,
             _ => Outcome::ClientError,
         }
     }
@@ -155,12 +168,12 @@ impl Status {
 
     /// Returns whether this is 429 or RESOURCE_EXHAUSTED, which may reflect a per-caller limit.
     pub fn is_overload(self) -> bool {
-        matches!(self.0, 8 | 429)
+        matches!(self.0, GRPC_RESOURCE_EXHAUSTED | 429)
     }
 
     /// Returns whether this is 404 or UNIMPLEMENTED, meaning that the method may not exist.
     pub fn is_unknown_method(self) -> bool {
-        matches!(self.0, 12 | 404)
+        matches!(self.0, GRPC_UNIMPLEMENTED | 404)
     }
 }
 

@@ -58,8 +58,16 @@ pub struct Dependencies {
 #[derive(Debug, Default)]
 struct Entry {
     total: Requests,
-    /// Recent reports and their monotonic arrival times, oldest first.
-    window: VecDeque<(Duration, Requests)>,
+    /// Recent reports, oldest first.
+    window: VecDeque<Slot>,
+}
+
+/// The merged reports of one [`SLOT`].
+#[derive(Debug)]
+struct Slot {
+    /// Monotonic arrival time of the first report.
+    start: Duration,
+    requests: Requests,
 }
 
 impl Requests {
@@ -96,7 +104,10 @@ impl Requests {
     /// Returns the increase since an `earlier` total of the same entry, or `None` if it was reset.
     pub(crate) fn since(self, earlier: Requests) -> Option<Requests> {
         let delta = self.combine(earlier, u64::wrapping_sub);
-        (delta.requests.max(delta.errors) < u64::MAX / 2).then_some(delta)
+
+        // Totals wrap, so a decrease shows up as an implausibly large increase.
+        let was_reset = delta.requests.max(delta.errors) >= u64::MAX / 2;
+        if was_reset { None } else { Some(delta) }
     }
 
     /// Returns the mean latency of successful requests, or `None` if callers don't report it.
@@ -163,14 +174,13 @@ impl Dependencies {
                 entry
                     .window
                     .back()
-                    .is_some_and(|(at, _)| *at + RETENTION > now)
+                    .is_some_and(|slot| slot.start + RETENTION > now)
             });
         }
 
         let key = (source.clone(), service.clone());
-        if requests.requests > 0
-            && (self.entries.len() < DEPENDENCIES_MAX || self.entries.contains_key(&key))
-        {
+        let has_room = self.entries.len() < DEPENDENCIES_MAX || self.entries.contains_key(&key);
+        if requests.requests > 0 && has_room {
             self.entries.entry(key).or_default().record(now, requests);
         }
     }
@@ -192,7 +202,7 @@ impl Dependencies {
             let release = source.release.as_ref();
             let recent = entry.recent(now);
             let is_selected = recent.errors > 0
-                || all && recent.requests > 0
+                || (all && recent.requests > 0)
                 || release.is_some_and(|caller| callers.contains(&caller.service));
             if !is_selected {
                 continue;
@@ -217,17 +227,21 @@ impl Dependencies {
 impl Entry {
     fn record(&mut self, now: Duration, requests: Requests) {
         self.total = self.total.combine(requests, u64::wrapping_add);
-        self.window.retain(|(at, _)| *at + LOAD_WINDOW > now);
+        self.window.retain(|slot| slot.start + LOAD_WINDOW > now);
         match self.window.back_mut() {
-            Some((at, last)) if *at + SLOT > now => *last = last.merge(requests),
-            _ => self.window.push_back((now, requests)),
+            Some(slot) if slot.start + SLOT > now => slot.requests = slot.requests.merge(requests),
+            _ => self.window.push_back(Slot {
+                start: now,
+                requests,
+            }),
         }
     }
 
     fn recent(&self, now: Duration) -> Requests {
-        let recent = self.window.iter().filter(|(at, _)| *at + LOAD_WINDOW > now);
-        recent.fold(Requests::default(), |sum, (_, requests)| {
-            sum.merge(*requests)
-        })
+        let recent = self
+            .window
+            .iter()
+            .filter(|slot| slot.start + LOAD_WINDOW > now);
+        recent.fold(Requests::default(), |sum, slot| sum.merge(slot.requests))
     }
 }

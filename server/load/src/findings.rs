@@ -123,11 +123,11 @@ impl Evidence<'_> {
         findings.sort_by_key(|finding| finding.subject.kind());
 
         // When a single instance accounts for the errors, advise a drain instead of a rollback.
-        let is_explained = findings
+        let has_instance_finding = findings
             .iter()
             .any(|finding| finding.subject.kind() == Kind::InstanceHighErrorRate);
         for finding in &mut findings {
-            if is_explained {
+            if has_instance_finding {
                 finding.only_release = None;
             } else if finding.subject == Subject::Service && self.errors_started_at_switch(&scope) {
                 finding.suspect.clone_from(&finding.only_release);
@@ -248,10 +248,10 @@ impl Evidence<'_> {
             return false;
         }
 
-        let mut shorter = self
+        let mut shorter_windows = self
             .excesses(scope, subject)
-            .take_while(|(shorter, _)| *shorter < length);
-        shorter.all(|(_, excess)| {
+            .take_while(|(window, _)| *window < length);
+        shorter_windows.all(|(_, excess)| {
             if is_firing {
                 !excess.is_significantly_below()
             } else {
@@ -350,9 +350,9 @@ impl Evidence<'_> {
 
 /// Adds a finding unless its release or instance already has one of the same kind.
 fn add_if_new(findings: &mut Vec<Finding>, new: Finding) {
-    let is_same = |known: &Finding| match (&known.subject, &new.subject) {
-        (Subject::Instance(_, known, _), Subject::Instance(_, new, _)) => known == new,
-        (known, new) => known.kind() == new.kind() && known.group() == new.group(),
+    let is_same = |finding: &Finding| match (&finding.subject, &new.subject) {
+        (Subject::Instance(_, id, _), Subject::Instance(_, new_id, _)) => id == new_id,
+        (a, b) => a.kind() == b.kind() && a.group() == b.group(),
     };
     if !findings.iter().any(is_same) {
         findings.push(new);
@@ -414,7 +414,7 @@ impl FiringAlarm {
                 Subject::Successes(group),
             ],
             (Kind::ReleaseHighLatency, Some(group)) => vec![Subject::Latency(group)],
-            _ => Vec::new(),
+            (Kind::InstanceHighErrorRate, _) | (_, None) => Vec::new(),
         }
     }
 }

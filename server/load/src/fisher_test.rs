@@ -4,6 +4,9 @@
 /// many standard deviations for realistic ones.
 const TERMS_MAX: usize = 100_000;
 
+/// Summation stops once a term is at most this fraction of the sum.
+const RELATIVE_TOLERANCE: f64 = 1e-9;
+
 /// Returns the one-sided p-value for the first row having a higher fault rate than the second.
 ///
 /// Each row holds the number of requests with and without a fault.
@@ -24,7 +27,7 @@ fn tail([a, d]: [f64; 2], [b, c]: [f64; 2]) -> f64 {
     for moved in (0..TERMS_MAX).map(|moved| moved as f64) {
         term *= (b - moved) * (c - moved) / ((a + moved + 1.0) * (d + moved + 1.0));
         sum += term;
-        if term <= sum * 1e-9 {
+        if term <= sum * RELATIVE_TOLERANCE {
             break;
         }
     }

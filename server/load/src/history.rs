@@ -98,8 +98,12 @@ impl History {
                 .chain(requests.scraped.keys())
                 .collect();
             for target in target_groups {
-                let [load, by_name] = [&requests.groups, &requests.routed_by_name]
-                    .map(|loads| loads.get(target).copied().unwrap_or_default());
+                let load = requests.groups.get(target).copied().unwrap_or_default();
+                let by_name = requests
+                    .routed_by_name
+                    .get(target)
+                    .copied()
+                    .unwrap_or_default();
 
                 let group = Group {
                     service: service.to_owned(),
@@ -155,18 +159,14 @@ impl History {
                 .or_default();
             minute.seconds += period.length().as_millis() as f64 / 1e3;
 
-            let is_selected =
-                |row: &&Row| row.group.target.iter().all(|group| groups.contains(group));
+            let is_selected = |row: &&Row| {
+                row.group
+                    .target
+                    .as_ref()
+                    .is_none_or(|group| groups.contains(group))
+            };
             for row in period.rows_for(service).filter(is_selected) {
-                let requests = row.requests.into();
-                let faults = row.errors.into();
-                let mean =
-                    (row.mean_micros > 0).then(|| Duration::from_micros(row.mean_micros.into()));
-                *minute = minute.merge(Summary::new(
-                    Rate { requests, faults },
-                    row.client_faults.into(),
-                    mean,
-                ));
+                *minute = minute.merge(row.to_summary());
             }
         }
 
@@ -181,11 +181,14 @@ impl History {
         let timestamp = |at: Timestamp| SystemTime::from(at).into();
         let first = self.periods.partition_point(|period| period.end <= after);
         let periods = self.periods.range(first..).filter_map(|period| {
-            let groups: Vec<GroupRequests> = period.rows_for(service).map(Row::message).collect();
-            let length = period.length();
-            (!groups.is_empty() || period.is_partial).then(|| LoadPeriod {
+            let groups: Vec<GroupRequests> =
+                period.rows_for(service).map(Row::to_message).collect();
+            if groups.is_empty() && !period.is_partial {
+                return None;
+            }
+            Some(LoadPeriod {
                 at: Some(timestamp(period.end)),
-                length: length.try_into().ok(),
+                length: period.length().try_into().ok(),
                 partial: period.is_partial,
                 groups,
             })
@@ -239,7 +242,16 @@ impl Row {
         }
     }
 
-    fn message(&self) -> GroupRequests {
+    fn to_summary(&self) -> Summary {
+        let error_rate = Rate {
+            requests: self.requests.into(),
+            faults: self.errors.into(),
+        };
+        let mean = (self.mean_micros > 0).then(|| Duration::from_micros(self.mean_micros.into()));
+        Summary::new(error_rate, self.client_faults.into(), mean)
+    }
+
+    fn to_message(&self) -> GroupRequests {
         let latency = |micros: u32| match micros {
             0 => None,
             _ => Duration::from_micros(micros.into()).try_into().ok(),

@@ -90,20 +90,20 @@ impl<'a> OutlierAnalysis<'a> {
     /// Finds the outliers in `load`.
     ///
     /// `was_solo` reports whether an instance had faults while running [`solo`] during this window.
-    /// `known` contains the outliers already found in any window.
+    /// `known_outliers` contains the outliers already found in any window.
     pub(crate) fn new(
         view: &'a ServiceView,
         load: &'a ServiceLoad,
         fault: Fault,
         was_solo: impl Fn(&InstanceId) -> bool,
-        known: &BTreeSet<InstanceId>,
+        known_outliers: &BTreeSet<InstanceId>,
     ) -> OutlierAnalysis<'a> {
         let mut outliers = Vec::new();
         let mut remainders = BTreeMap::new();
         for (group, reported) in &load.instances {
             let group_load = load.groups.get(&Some(group.clone()));
             let group_rate = group_load.map(|load| fault.rate(load)).unwrap_or_default();
-            if group_rate.faults < FAILURES_MIN && known.is_empty() {
+            if group_rate.faults < FAILURES_MIN && known_outliers.is_empty() {
                 continue;
             }
 
@@ -124,7 +124,7 @@ impl<'a> OutlierAnalysis<'a> {
                 let is_outlier = group_rate.faults >= FAILURES_MIN
                     && candidate.is_outlier()
                     && !was_solo(&candidate.id);
-                if is_outlier || known.contains(&candidate.id) {
+                if is_outlier || known_outliers.contains(&candidate.id) {
                     let remainder = remainders.entry(group).or_insert(Remainder {
                         faults: group_faults,
                         requests: candidate.others.requests,
@@ -206,15 +206,15 @@ fn unattributed_requests(attributed: Rate, requests: u64) -> f64 {
     }
 }
 
-/// Returns a release's worst instances, provided they have peers to compare against.
+/// Returns the fault rate of each instance that had traffic, worst first.
 ///
-/// `requests` is the release's total. Unattributed requests are distributed by capacity across the
-/// instances that are ready or had faults.
-fn find_candidates(
-    reported: &BTreeMap<InstanceId, Rate>,
-    requests: u64,
-    instances: &[&Instance],
-) -> Vec<Candidate> {
+/// The `unattributed` requests are distributed by capacity across the instances that are ready or
+/// had faults.
+fn rank_instances<'a>(
+    reported: &'a BTreeMap<InstanceId, Rate>,
+    unattributed: f64,
+    instances: &[&'a Instance],
+) -> Vec<(&'a InstanceId, Rate)> {
     // The capacity of an instance that has since deregistered is unknown, so assume the group's
     // largest.
     let largest = instances.iter().map(|instance| instance.capacity()).max();
@@ -228,45 +228,55 @@ fn find_candidates(
         }
     }
 
-    let unattributed = unattributed_requests(reported.values().copied().sum(), requests);
-    let total: f64 = capacities.values().copied().map(f64::from).sum();
+    let total_capacity: f64 = capacities.values().copied().map(f64::from).sum();
     let rates = capacities.into_iter().map(|(id, capacity)| {
-        let requests = (unattributed * f64::from(capacity) / total).round() as u64;
+        let estimate = Rate {
+            requests: (unattributed * f64::from(capacity) / total_capacity).round() as u64,
+            faults: 0,
+        };
         let attributed = reported.get(id).copied().unwrap_or_default();
-        (
-            id,
-            attributed.merge(Rate {
-                requests,
-                faults: 0,
-            }),
-        )
+        (id, attributed.merge(estimate))
     });
+
     let mut ranked: Vec<_> = rates.filter(|(_, rate)| rate.requests > 0).collect();
     ranked.sort_by(|(_, a), (_, b)| {
         b.fraction()
             .total_cmp(&a.fraction())
             .then(b.requests.cmp(&a.requests))
     });
+    ranked
+}
+
+/// Returns a release's worst instances, provided they have peers to compare against.
+///
+/// `requests` is the release's total.
+fn find_candidates(
+    reported: &BTreeMap<InstanceId, Rate>,
+    requests: u64,
+    instances: &[&Instance],
+) -> Vec<Candidate> {
+    let unattributed = unattributed_requests(reported.values().copied().sum(), requests);
+    let ranked = rank_instances(reported, unattributed, instances);
 
     // Compare the worst 10% (at least one instance) with the rest.
     let worst_count = (ranked.len() / 10).max(1);
-    let Some((worst, others)) = ranked.split_at_checked(worst_count) else {
+    let Some((worst, peers)) = ranked.split_at_checked(worst_count) else {
         return Vec::new();
     };
-    let Some(&(_, next_worst)) = others.first() else {
+    let Some(&(_, next_worst)) = peers.first() else {
         return Vec::new();
     };
 
-    let ready_others = instances.iter().filter(|instance| {
+    let ready_peers = instances.iter().filter(|instance| {
         instance.status() == Status::Ready && worst.iter().all(|(id, _)| *id != instance.id())
     });
     if unattributed > 0.0
-        && ready_others.take(UNATTRIBUTED_PEERS_MIN).count() < UNATTRIBUTED_PEERS_MIN
+        && ready_peers.take(UNATTRIBUTED_PEERS_MIN).count() < UNATTRIBUTED_PEERS_MIN
     {
         return Vec::new();
     }
 
-    let others: Rate = others.iter().map(|(_, rate)| *rate).sum();
+    let others: Rate = peers.iter().map(|(_, rate)| *rate).sum();
     worst
         .iter()
         .map(|&(id, rate)| Candidate {

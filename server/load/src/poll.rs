@@ -11,7 +11,7 @@ use crate::causes::FailedRequests;
 use crate::dependencies::Requests;
 use crate::load::parse_target_group;
 use crate::samples::Samples;
-use crate::service_load::{ClusterLoad, ServiceLoad};
+use crate::service_load::{ClusterLoad, Routing, ServiceLoad};
 use crate::table::Table;
 use crate::totals;
 
@@ -24,12 +24,12 @@ pub struct Poll {
     services: HashMap<String, Vec<(ReplicaId, ServiceLoadTotals)>>,
     /// Dependency totals, keyed by calling service. Replicas repeat their failing dependencies on
     /// every page of a poll, so the inner map removes the duplicates.
-    dependencies: HashMap<String, HashMap<DependencyRow, DependencyTotals>>,
+    dependencies: HashMap<String, HashMap<DependencyKey, DependencyTotals>>,
 }
 
 /// Key for one of a calling service's dependency totals.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
-struct DependencyRow {
+struct DependencyKey {
     replica: ReplicaId,
     caller_group: String,
     /// The service being called.
@@ -43,16 +43,15 @@ struct DependencyRow {
 #[derive(Debug, Default)]
 pub struct Cursor {
     replicas: BTreeMap<ReplicaId, Option<u64>>,
-    totals: HashMap<Row, RowTotals>,
-    outgoing: HashMap<(String, DependencyRow), Requests>,
+    totals: HashMap<RowKey, RowTotals>,
+    outgoing: HashMap<(String, DependencyKey), Requests>,
 }
 
 /// Key for one row of a replica's totals.
 #[derive(Debug, Eq, Hash, PartialEq)]
-struct Row {
+struct RowKey {
     replica: ReplicaId,
-    /// Whether the requests were routed by name or rule rather than by weight.
-    is_by_name: bool,
+    routing: Routing,
     /// The service, group, row kind, instance and identity, joined with spaces. Only the last part
     /// can contain a space, so different rows never share a key.
     names: String,
@@ -82,14 +81,14 @@ impl Poll {
     /// every page.
     pub fn record(&mut self, replica: ReplicaId, response: Option<LoadResponse>) {
         let process = response.as_ref().map(|response| response.process_id);
-        let known = self.replicas.entry(replica).or_insert(process);
-        if *known != process {
-            *known = None;
+        let recorded_process = self.replicas.entry(replica).or_insert(process);
+        if *recorded_process != process {
+            *recorded_process = None;
         }
 
         let response = response.unwrap_or_default();
         for row in response.dependencies {
-            let key = DependencyRow {
+            let key = DependencyKey {
                 replica,
                 caller_group: row.caller_group.clone(),
                 service: row.service.clone(),
@@ -109,12 +108,19 @@ impl Poll {
         }
     }
 
-    /// Returns a service's rows as `(replica, is_by_name, totals)`.
-    fn rows(&self, service: &str) -> impl Iterator<Item = (ReplicaId, bool, &LoadTotals)> {
+    /// Returns a service's rows from every replica.
+    fn rows(&self, service: &str) -> impl Iterator<Item = (ReplicaId, Routing, &LoadTotals)> {
         let responses = self.services.get(service).into_iter().flatten();
         responses.flat_map(|(replica, totals)| {
-            let by_weight = totals.by_weight.iter().map(|row| (*replica, false, row));
-            by_weight.chain(totals.by_name.iter().map(|row| (*replica, true, row)))
+            let by_weight = totals
+                .by_weight
+                .iter()
+                .map(|row| (*replica, Routing::ByWeight, row));
+            let by_name = totals
+                .by_name
+                .iter()
+                .map(|row| (*replica, Routing::ByName, row));
+            by_weight.chain(by_name)
         })
     }
 
@@ -180,9 +186,9 @@ impl Poll {
 
         for name in self.services() {
             let service = cluster.services.entry(name.to_owned()).or_default();
-            for (_, is_by_name, row) in self.rows(name) {
+            for (_, routing, row) in self.rows(name) {
                 let table = Table::from_messages(&row.methods);
-                service.merge_row(row, totals::since(row, None), &table, is_by_name);
+                service.merge_row(row, totals::since(row, None), &table, routing);
             }
         }
         cluster
@@ -226,12 +232,12 @@ impl Cursor {
     ) -> ServiceLoad {
         let mut by_weight = ServiceLoad::default();
         let mut by_name = ServiceLoad::default();
-        for (replica, is_by_name, row) in poll.rows(service) {
+        for (replica, routing, row) in poll.rows(service) {
             let kind = if row.is_scraped { "scraped" } else { "" };
             let names = [service, &row.group, kind, &row.instance_id, &row.identity];
-            let key = Row {
+            let key = RowKey {
                 replica,
-                is_by_name,
+                routing,
                 names: names.join(" "),
             };
             let current = RowTotals {
@@ -241,10 +247,9 @@ impl Cursor {
             };
 
             if before.has_same_process(poll, replica) {
-                let sum = if is_by_name {
-                    &mut by_name
-                } else {
-                    &mut by_weight
+                let sum = match routing {
+                    Routing::ByWeight => &mut by_weight,
+                    Routing::ByName => &mut by_name,
                 };
                 add_delta(sum, row, &current, before.totals.get(&key));
             } else {
@@ -305,7 +310,8 @@ fn add_delta(
     }
 
     let load = totals::since(row, earlier.map(|earlier| &earlier.requests));
-    sum.merge_row(row, load, &table, false);
+    // The caller keeps one sum per kind of routing, so `sum.routed_by_name` isn't needed.
+    sum.merge_row(row, load, &table, Routing::ByWeight);
     if samples.rows().len() > 0
         && let Ok(target) = parse_target_group(&row.group)
     {

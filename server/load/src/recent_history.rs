@@ -98,6 +98,13 @@ pub(crate) struct BeforeSwitch {
     pub(crate) rate: f64,
 }
 
+/// Whose pre-switch traffic a new release is compared with.
+#[derive(Clone, Copy, Debug)]
+enum Baseline {
+    OldReleases,
+    NewRelease,
+}
+
 /// A service's traffic over consecutive polls, normally spanning up to [`SLICE`].
 #[derive(Debug, Default)]
 struct Slice {
@@ -161,27 +168,32 @@ impl RecentHistory {
 
     /// Snapshots the traffic before each switch to a newer release, and keeps it for an hour.
     pub fn track_switches(&mut self, registry: &Registry, now: Timestamp) {
-        let mut known = std::mem::take(&mut self.switches);
+        let mut previous_switches = std::mem::take(&mut self.switches);
         for service in registry.services() {
-            let Some(switch) = tracked_switch(service, now) else {
+            let Some(change) = tracked_switch(service, now) else {
                 continue;
             };
 
             let name = service.name().as_str();
             let slices = self.slices.get(name);
-            let mut tracked = match known.remove(name) {
-                Some(tracked) if tracked.revision == switch.revision => tracked,
-                _ => match Switch::new(switch, slices, now) {
-                    Some(tracked) => tracked,
+            let mut switch = match previous_switches.remove(name) {
+                Some(switch) if switch.revision == change.revision => switch,
+                _ => match Switch::new(change, slices, now) {
+                    Some(switch) => switch,
                     None => continue,
                 },
             };
-            if tracked.before.is_none() {
-                tracked.before = slices.and_then(|slices| {
-                    BeforeSwitch::new(slices, switch, has_custom_thresholds(registry, switch))
+            if switch.before.is_none() {
+                switch.before = slices.and_then(|slices| {
+                    let baseline = if has_custom_thresholds(registry, change) {
+                        Baseline::NewRelease
+                    } else {
+                        Baseline::OldReleases
+                    };
+                    BeforeSwitch::new(slices, change, baseline)
                 });
             }
-            self.switches.insert(name.to_owned(), tracked);
+            self.switches.insert(name.to_owned(), switch);
         }
     }
 
@@ -193,13 +205,15 @@ impl RecentHistory {
         };
         let change = service.last_weight_change();
 
-        let changed = change.map_or(Timestamp::UNIX_EPOCH, |change| {
+        let settled_at = change.map_or(Timestamp::UNIX_EPOCH, |change| {
             change.at.saturating_add(REPORT_DELAY)
         });
         let comparable = slices
             .iter()
             .rev()
-            .take_while(|slice| slice.time.start >= changed && !slice.is_missing_release(service))
+            .take_while(|slice| {
+                slice.time.start >= settled_at && !slice.is_missing_release(service)
+            })
             .count();
 
         let switch = self
@@ -290,9 +304,9 @@ fn sum_by_instance<'a>(
 ) -> BTreeMap<GroupName, BTreeMap<InstanceId, Load>> {
     let mut by_group = BTreeMap::<GroupName, BTreeMap<InstanceId, Load>>::new();
     let mut rates = groups.values().map(|load| Fault::Unsuccessful.rate(load));
-    if !rates
-        .any(|rate| rate.faults >= FAILURES_MIN && rate.fraction() > FAULT_ALARM_THRESHOLD.margin)
-    {
+    let may_alarm = rates
+        .any(|rate| rate.faults >= FAILURES_MIN && rate.fraction() > FAULT_ALARM_THRESHOLD.margin);
+    if !may_alarm {
         return by_group;
     }
 
@@ -356,11 +370,13 @@ impl Switch {
 
     /// Adds a period ending at `end` to the post-switch sample, unless the sample is complete.
     fn add(&mut self, end: Timestamp, load: &ServiceLoad) {
-        if let Some(around) = &mut self.around
-            && (end <= self.at.saturating_add(AFTER_SWITCH)
-                || around.after.requests < AROUND_SWITCH_REQUESTS)
-            && let Some(load) = load.groups.get(&Some(self.group.clone()))
-        {
+        let Some(around) = &mut self.around else {
+            return;
+        };
+
+        let is_complete = end > self.at.saturating_add(AFTER_SWITCH)
+            && around.after.requests >= AROUND_SWITCH_REQUESTS;
+        if !is_complete && let Some(load) = load.groups.get(&Some(self.group.clone())) {
             around.after = around.after.merge(Rate::from_requests(load));
         }
     }
@@ -369,17 +385,19 @@ impl Switch {
 // === impl BeforeSwitch ===
 
 impl BeforeSwitch {
-    /// Sums the pre-switch traffic to the old releases, or to the new release if `use_new_release`
-    /// is set.
-    fn new(slices: &VecDeque<Slice>, switch: &RouteChange, use_new_release: bool) -> Option<Self> {
-        let new = switch.after.weights.only()?;
-        let compared = switch
-            .before
-            .as_ref()?
-            .weights
+    /// Sums the pre-switch traffic to the `baseline` releases.
+    fn new(slices: &VecDeque<Slice>, switch: &RouteChange, baseline: Baseline) -> Option<Self> {
+        let new_release = switch.after.weights.only()?;
+        let is_in_baseline = |group: Option<&GroupName>| match baseline {
+            Baseline::OldReleases => group != Some(new_release),
+            Baseline::NewRelease => group == Some(new_release),
+        };
+
+        let old_weights = &switch.before.as_ref()?.weights;
+        let (group, _) = old_weights
             .iter()
-            .filter(|(group, _)| (*group == new) == use_new_release);
-        let (group, _) = compared.max_by_key(|(_, weight)| *weight)?;
+            .filter(|(group, _)| is_in_baseline(Some(*group)))
+            .max_by_key(|(_, weight)| *weight)?;
 
         let before = slices.iter().filter(|slice| slice.time.end <= switch.at);
         let start = before.clone().next()?.time.start;
@@ -388,11 +406,10 @@ impl BeforeSwitch {
         let loads = before.flat_map(|slice| &slice.groups);
         let requests: f64 = loads.clone().map(|(_, load)| load.requests as f64).sum();
 
-        let baseline =
-            loads.filter(|(target, _)| (target.as_ref() == Some(new)) == use_new_release);
+        let baseline_loads = loads.filter(|(target, _)| is_in_baseline(target.as_ref()));
         Some(Self {
             group: group.clone(),
-            load: baseline.map(|(_, load)| load).sum(),
+            load: baseline_loads.map(|(_, load)| load).sum(),
             rate: 1e3 * requests / length.as_millis().max(1) as f64,
         })
     }
@@ -402,12 +419,12 @@ impl BeforeSwitch {
 
 impl Slice {
     fn add(&mut self, load: &ServiceLoad) {
-        for (target, more) in &load.groups {
-            match self.groups.iter_mut().find(|(known, _)| known == target) {
-                Some((_, sum)) => *sum = sum.merge(*more),
+        for (target, group_load) in &load.groups {
+            match self.groups.iter_mut().find(|(group, _)| group == target) {
+                Some((_, sum)) => *sum = sum.merge(*group_load),
                 None => {
                     self.groups.reserve_exact(1);
-                    self.groups.push((target.clone(), *more));
+                    self.groups.push((target.clone(), *group_load));
                 }
             }
         }

@@ -54,6 +54,19 @@ struct RowTotal {
     last_sample_at: Duration,
 }
 
+// === impl SampleKey ===
+
+impl SampleKey {
+    fn is_valid(&self) -> bool {
+        let features = &self.missing_features;
+        let has_valid_features = features.len() <= MISSING_FEATURES_MAX
+            && features.iter().all(|name| method::is_valid(name));
+        let has_valid_status =
+            matches!(self.status.outcome(), Outcome::Success | Outcome::Redirect);
+        has_valid_features && has_valid_status && method::is_valid(&self.method)
+    }
+}
+
 // === impl Samples ===
 
 impl Samples {
@@ -81,18 +94,7 @@ impl Samples {
     /// The key is ignored if it has too many missing features, a name that's unsafe to print, or a
     /// status other than a success or redirect.
     pub fn add(&mut self, sample_key: SampleKey, responses: u64) {
-        if sample_key.missing_features.len() <= MISSING_FEATURES_MAX
-            && method::is_valid(&sample_key.method)
-            && sample_key
-                .missing_features
-                .iter()
-                .all(|name| method::is_valid(name))
-            && matches!(
-                sample_key.status.outcome(),
-                Outcome::Success | Outcome::Redirect
-            )
-            && responses > 0
-        {
+        if sample_key.is_valid() && responses > 0 {
             *self.0.entry(sample_key).or_default() += responses.min(RESPONSES_MAX);
         }
     }

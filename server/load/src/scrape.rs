@@ -55,8 +55,8 @@ enum SumKey {
 impl Scrape {
     /// Returns whether the process has restarted since the `earlier` scrape.
     pub fn has_restarted(&self, earlier: &Scrape) -> bool {
-        let [current, previous] =
-            [self, earlier].map(|scrape| scrape.metrics.get(&Metric::StartTime));
+        let current = self.metrics.get(&Metric::StartTime);
+        let previous = earlier.metrics.get(&Metric::StartTime);
         current
             .zip(previous)
             .is_some_and(|(current, previous)| (current - previous).abs() > START_JITTER_SECONDS)
@@ -88,26 +88,28 @@ impl Scrape {
 
     /// Returns the increase in each counter in `metrics`, or `None` if one was reset.
     fn metrics_since(&self, earlier: &Scrape) -> Option<BTreeMap<Metric, f64>> {
-        let counts = |metric: Metric| {
+        let is_comparable_counter = |metric: Metric| {
             metric.is_counter() && self.is_comparable(earlier, &SumKey::Metric(metric))
         };
         let mut metrics = self.metrics.clone();
-        metrics.retain(|metric, _| counts(*metric));
+        metrics.retain(|metric, _| is_comparable_counter(*metric));
 
-        for (metric, previous) in earlier
-            .metrics
-            .iter()
-            .filter(|(metric, _)| counts(**metric))
-        {
-            match metrics
-                .get_mut(metric)
-                .filter(|current| **current >= previous * (1.0 - ROUNDING_TOLERANCE))
-            {
-                Some(current) => *current = (*current - previous).max(0.0),
+        for (metric, previous) in &earlier.metrics {
+            if !is_comparable_counter(*metric) {
+                continue;
+            }
+
+            let reset_below = previous * (1.0 - ROUNDING_TOLERANCE);
+            match metrics.get_mut(metric) {
+                Some(current) if *current >= reset_below => {
+                    *current = (*current - previous).max(0.0)
+                }
                 // A `--counter` may really be a gauge, which can decrease. Drop that metric instead
                 // of the whole scrape.
-                None if matches!(metric, Metric::Named(_)) => drop(metrics.remove(metric)),
-                None => return None,
+                _ if matches!(metric, Metric::Named(_)) => {
+                    metrics.remove(metric);
+                }
+                _ => return None,
             }
         }
         Some(metrics)
@@ -115,9 +117,9 @@ impl Scrape {
 
     /// Returns the increase in served requests, or `None` if a counter was reset.
     fn requests_since(&self, earlier: &Scrape) -> Option<Table> {
-        let mut requests = self.requests_known_to(earlier);
-        let mut old = earlier.requests_known_to(self);
-        for table in [&mut requests, &mut old] {
+        let mut requests = self.requests_aligned_with(earlier);
+        let mut earlier_requests = earlier.requests_aligned_with(self);
+        for table in [&mut requests, &mut earlier_requests] {
             table.retain(|route, _| self.is_comparable(earlier, &SumKey::Route(route.to_owned())));
         }
 
@@ -126,14 +128,14 @@ impl Scrape {
                 new.has_same_key(old) && new.sums.combine(old.sums, u64::max) == new.sums
             })
         };
-        if !old
+        let was_reset = earlier_requests
             .methods()
-            .all(|(route, rows)| rows.iter().all(|old| is_monotonic(route, old)))
-        {
+            .any(|(route, rows)| rows.iter().any(|row| !is_monotonic(route, row)));
+        if was_reset {
             return None;
         }
 
-        requests.subtract(&old);
+        requests.subtract(&earlier_requests);
         if self.has_mixed_latency {
             requests = with_route_mean_latency(&requests);
         }
@@ -157,7 +159,7 @@ impl Scrape {
     ///
     /// A scrape that reaches the route limit counts further routes under the catch-all route. If
     /// `other` did that, routes missing from `other` are moved to the catch-all route here too.
-    fn requests_known_to(&self, other: &Scrape) -> Table {
+    fn requests_aligned_with(&self, other: &Scrape) -> Table {
         self.requests.renamed(|route| {
             if other.has_overflow && other.requests.rows_for(route).is_empty() {
                 OTHER

@@ -48,6 +48,14 @@ pub struct ServiceLoad {
     pub scraped: BTreeMap<TargetGroup, Load>,
 }
 
+/// How callers chose a request's group.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+pub(crate) enum Routing {
+    ByWeight,
+    /// By group name or by rule.
+    ByName,
+}
+
 static NO_LOAD: ServiceLoad = ServiceLoad {
     groups: BTreeMap::new(),
     routed_by_name: BTreeMap::new(),
@@ -83,7 +91,7 @@ impl ServiceLoad {
         row: &LoadTotals,
         load: Load,
         table: &Table,
-        is_by_name: bool,
+        routing: Routing,
     ) {
         let Ok(target) = parse_target_group(&row.group) else {
             return;
@@ -93,42 +101,33 @@ impl ServiceLoad {
             if let (Some(group), Ok(id)) = (target, InstanceId::parse(&row.instance_id))
                 && load.requests > 0
             {
-                let sum = self
-                    .instances
-                    .entry(group)
-                    .or_default()
-                    .entry(id)
-                    .or_default();
-                *sum = sum.merge(load);
+                merge_load(self.instances.entry(group).or_default(), id, load);
             }
-            return;
-        }
-
-        let groups = if row.is_scraped {
-            &mut self.scraped
+        } else if row.is_scraped {
+            merge_load(&mut self.scraped, target, load);
         } else if row.identity.is_empty() {
             self.prior_error_rate = self.prior_error_rate.merge(Rate {
                 requests: row.earlier_requests,
                 faults: row.earlier_errors,
             });
-            if is_by_name {
-                let sum = self.routed_by_name.entry(target.clone()).or_default();
-                *sum = sum.merge(load);
-            }
-            if table.methods().len() > 0 {
-                self.method_tables
-                    .entry(target.clone())
-                    .or_default()
-                    .merge(table);
-            }
-            &mut self.groups
+            self.merge_group(target, load, table, routing);
         } else if load.requests > 0 || load.unreachable > 0 {
-            self.identities.entry(row.identity.clone()).or_default()
-        } else {
-            return;
-        };
-        let sum = groups.entry(target).or_default();
-        *sum = sum.merge(load);
+            let groups = self.identities.entry(row.identity.clone()).or_default();
+            merge_load(groups, target, load);
+        }
+    }
+
+    fn merge_group(&mut self, target: TargetGroup, load: Load, table: &Table, routing: Routing) {
+        if routing == Routing::ByName {
+            merge_load(&mut self.routed_by_name, target.clone(), load);
+        }
+        if table.methods().len() > 0 {
+            self.method_tables
+                .entry(target.clone())
+                .or_default()
+                .merge(table);
+        }
+        merge_load(&mut self.groups, target, load);
     }
 
     /// Returns the per-group traffic to show operators.
@@ -154,8 +153,8 @@ impl ServiceLoad {
         target: &TargetGroup,
         count: impl Fn(&Load) -> u64,
     ) -> u64 {
-        let [all, routed_by_name] =
-            [&self.groups, &self.routed_by_name].map(|loads| loads.get(target).map_or(0, &count));
+        let all = self.groups.get(target).map_or(0, &count);
+        let routed_by_name = self.routed_by_name.get(target).map_or(0, &count);
         all.saturating_sub(routed_by_name)
     }
 
@@ -209,4 +208,9 @@ impl ServiceLoad {
         }
         findings
     }
+}
+
+fn merge_load<K: Ord>(loads: &mut BTreeMap<K, Load>, key: K, load: Load) {
+    let sum = loads.entry(key).or_default();
+    *sum = sum.merge(load);
 }

@@ -11,6 +11,9 @@ use std::sync::Arc;
 use trimtab_proto::requests::{BUCKET_SETS, Outcome, Status, method};
 use trimtab_proto::v1::{MethodRequests, MethodStatus, RequestCount};
 
+/// Fraction of requests above which one bucket set counts as dominant.
+const DOMINANT_SET_FRACTION: f64 = 0.9;
+
 /// A method name, such as `GET /items/*`.
 pub type Method = Arc<str>;
 
@@ -88,7 +91,9 @@ impl Table {
     pub fn add(&mut self, method: &str, row: Row) {
         match self.0.get_mut(method) {
             Some(rows) => add_row(rows, row),
-            None if method::is_valid(method) => drop(self.0.insert(method.into(), vec![row])),
+            None if method::is_valid(method) => {
+                self.0.insert(method.into(), vec![row]);
+            }
             None => self.add(method::OTHER, row),
         }
     }
@@ -96,9 +101,9 @@ impl Table {
     /// Adds every row from `other`.
     pub fn merge(&mut self, other: &Table) {
         for (method, rows) in other.methods() {
-            let known = self.0.entry(Arc::clone(method)).or_default();
+            let merged_rows = self.0.entry(Arc::clone(method)).or_default();
             for row in rows {
-                add_row(known, *row);
+                add_row(merged_rows, *row);
             }
         }
     }
@@ -169,7 +174,7 @@ impl Table {
         let all = rows().sum::<Sums>().requests;
         (0..BUCKET_SETS).any(|set| {
             let set_sums: Sums = rows().filter(|row| row.set == Some(set)).sum();
-            set_sums.requests as f64 > 0.9 * all as f64
+            set_sums.requests as f64 > DOMINANT_SET_FRACTION * all as f64
         })
     }
 
@@ -177,7 +182,7 @@ impl Table {
     ///
     /// Failures come first, followed by other outcomes, each in descending order of frequency.
     pub fn statuses(&self, is_selected: impl Fn(Outcome) -> bool) -> Vec<MethodStatus> {
-        let mut all = Vec::new();
+        let mut statuses = Vec::new();
         for (method, rows) in self.methods() {
             let mut by_status: BTreeMap<Status, Sums> = BTreeMap::new();
             for row in rows
@@ -188,7 +193,7 @@ impl Table {
                 *sums = sums.merge(row.sums);
             }
 
-            all.extend(by_status.into_iter().map(|(status, sums)| MethodStatus {
+            statuses.extend(by_status.into_iter().map(|(status, sums)| MethodStatus {
                 method: method.to_string(),
                 status: status.to_string(),
                 is_failure: status.outcome() == Outcome::Failure,
@@ -197,14 +202,14 @@ impl Table {
             }));
         }
 
-        all.sort_by_key(|entry| Reverse((entry.is_failure, entry.requests)));
-        all
+        statuses.sort_by_key(|entry| Reverse((entry.is_failure, entry.requests)));
+        statuses
     }
 }
 
 fn add_row(rows: &mut Vec<Row>, row: Row) {
-    match rows.iter_mut().find(|known| known.has_same_key(&row)) {
-        Some(known) => known.sums = known.sums.merge(row.sums),
+    match rows.iter_mut().find(|entry| entry.has_same_key(&row)) {
+        Some(entry) => entry.sums = entry.sums.merge(row.sums),
         None => rows.push(row),
     }
 }

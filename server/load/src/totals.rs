@@ -51,8 +51,10 @@ pub struct Series {
     pub samples: SampleTotals,
     /// Recent reports, oldest first.
     checkpoints: VecDeque<Checkpoint>,
-    /// Two earlier snapshots of the totals, oldest first.
-    marks: [Mark; 2],
+    /// The start of the period that the prior error rate covers.
+    older_mark: Mark,
+    /// Replaces `older_mark` after [`MARK_INTERVAL`].
+    newer_mark: Mark,
     last_request_at: Option<Duration>,
     last_fault_at: Option<Duration>,
 }
@@ -85,14 +87,15 @@ impl Series {
             self.last_fault_at = Some(now);
         }
 
-        if now >= self.marks[1].at + MARK_INTERVAL {
+        if now >= self.newer_mark.at + MARK_INTERVAL {
             let before = self.before_window(now);
             let mark = Mark {
                 at: now,
                 requests: before.requests,
                 errors: before.errors,
             };
-            self.marks = [self.marks[1], mark];
+            self.older_mark = self.newer_mark;
+            self.newer_mark = mark;
         }
 
         let last = self.checkpoints.back();
@@ -117,12 +120,12 @@ impl Series {
             let method = methods.tracked_name(method);
             for mut row in rows.iter().copied() {
                 row.sums = row.sums.combine(SUMS_PER_REPORT_MAX, u64::min);
-                let is_known = self
+                let has_row = self
                     .table
                     .rows_for(method)
                     .iter()
-                    .any(|known| known.has_same_key(&row));
-                if !is_known {
+                    .any(|entry| entry.has_same_key(&row));
+                if !has_row {
                     size += 1;
                     if size > EXACT_ROWS_MAX {
                         row.status = row.status.class();
@@ -203,10 +206,9 @@ impl Series {
     /// Encodes the totals, leaving the group, instance and identity fields empty.
     pub fn message(&self, now: Duration) -> LoadTotals {
         let before = self.before_window(now);
-        let [older_mark, _] = self.marks;
         LoadTotals {
-            earlier_requests: before.requests.wrapping_sub(older_mark.requests),
-            earlier_errors: before.errors.wrapping_sub(older_mark.errors),
+            earlier_requests: before.requests.wrapping_sub(self.older_mark.requests),
+            earlier_errors: before.errors.wrapping_sub(self.older_mark.errors),
             totals: Some(self.totals.clone()),
             before_window: Some(before.clone()),
             last_request_age: self
@@ -244,21 +246,21 @@ fn add(totals: &mut RequestTotals, load: &Load) {
     totals.requests = totals.requests.wrapping_add(requests);
     totals.errors = totals.errors.wrapping_add(errors.min(requests));
 
-    let count = |total: &mut u64, count: u64| {
+    let increment = |total: &mut u64, count: u64| {
         *total = total.wrapping_add(count.min(REQUESTS_PER_REPORT_MAX));
     };
-    count(&mut totals.ambiguous_errors, ambiguous_errors);
-    count(&mut totals.client_errors, client_errors);
-    count(&mut totals.redirects, redirects);
-    count(&mut totals.cancelled, cancelled);
-    count(&mut totals.sticky_requests, sticky_requests);
-    count(&mut totals.fallback_requests, fallback_requests);
-    count(&mut totals.fallback_errors, fallback_errors);
-    count(&mut totals.retried, retried);
-    count(&mut totals.unreachable, unreachable);
+    increment(&mut totals.ambiguous_errors, ambiguous_errors);
+    increment(&mut totals.client_errors, client_errors);
+    increment(&mut totals.redirects, redirects);
+    increment(&mut totals.cancelled, cancelled);
+    increment(&mut totals.sticky_requests, sticky_requests);
+    increment(&mut totals.fallback_requests, fallback_requests);
+    increment(&mut totals.fallback_errors, fallback_errors);
+    increment(&mut totals.retried, retried);
+    increment(&mut totals.unreachable, unreachable);
 
     let millis = u64::try_from(time_in_flight.as_millis());
-    count(&mut totals.in_flight_millis, millis.unwrap_or(u64::MAX));
+    increment(&mut totals.in_flight_millis, millis.unwrap_or(u64::MAX));
     let micros = latency_total.as_micros() as u64;
     totals.latency_micros = totals.latency_micros.wrapping_add(micros);
 
@@ -270,6 +272,17 @@ fn add(totals: &mut RequestTotals, load: &Load) {
     }
 }
 
+/// Returns whether a row's counters decreased between two readings.
+fn was_reset(earlier: &RequestTotals, later: &RequestTotals) -> bool {
+    // Totals wrap, so `<` can't detect a reset. Treat a difference in the upper half of the range
+    // as a decrease instead.
+    let has_decreased = |from: u64, to: u64| to.wrapping_sub(from) >= u64::MAX / 2;
+    has_decreased(earlier.requests, later.requests)
+        || has_decreased(earlier.errors, later.errors)
+        || has_decreased(earlier.client_errors, later.client_errors)
+        || has_decreased(earlier.unreachable, later.unreachable)
+}
+
 /// Returns a row's traffic since `earlier`, which must come from the same replica process.
 ///
 /// Falls back to the last [`LOAD_WINDOW`] if `earlier` is `None`, or if the replica has since
@@ -278,22 +291,8 @@ pub(crate) fn since(row: &LoadTotals, earlier: Option<&RequestTotals>) -> Load {
     let zero = RequestTotals::default();
     let later = row.totals.as_ref().unwrap_or(&zero);
 
-    // Totals wrap, so `<` can't detect a reset. Treat a difference in the upper half of the range
-    // as a decrease instead.
-    let counters = |totals: &RequestTotals| {
-        [
-            totals.requests,
-            totals.errors,
-            totals.client_errors,
-            totals.unreachable,
-        ]
-    };
-    let is_monotonic = |earlier: &&RequestTotals| {
-        let mut both = counters(later).into_iter().zip(counters(earlier));
-        both.all(|(later, earlier)| later.wrapping_sub(earlier) < u64::MAX / 2)
-    };
     let earlier = earlier
-        .filter(is_monotonic)
+        .filter(|earlier| !was_reset(earlier, later))
         .or(row.before_window.as_ref())
         .unwrap_or(&zero);
 

@@ -27,17 +27,17 @@ mod shift;
 mod sync_instances;
 mod teardown;
 
+use std::sync::Arc;
+
 use crate::model::command::Command;
 use crate::model::event::Event;
 use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::limits::{HISTORY_MAX, HISTORY_TOTAL_MAX};
 use crate::model::name::ServiceName;
-use crate::model::outcome::Applied;
-use crate::model::outcome::Output;
+use crate::model::outcome::{Applied, Output};
 use crate::model::rejection::Rejection;
 use crate::model::revision::Position;
 use crate::model::state::Registry;
-use std::sync::Arc;
 
 impl Registry {
     /// Applies a committed log entry. Entries must be applied in increasing index order.

@@ -120,7 +120,7 @@ struct SharedState {
 struct DurableState {
     is_bypassed: bool,
     is_control_worse: bool,
-    cold_start_failures: u64,
+    cold_start_errors: u64,
 }
 
 /// A rollout's state at the end of an interval.
@@ -313,15 +313,15 @@ impl Analysis {
 
     /// Computes each release's change in in-flight requests since the previous interval.
     fn record_in_flight_change(&mut self, interval: &mut Interval, plan: &Plan) {
-        let open = interval.sides.as_ref().map(|sample| {
+        let in_flight = interval.sides.as_ref().map(|sample| {
             sample
                 .load
                 .time_in_flight
                 .div_duration_f64(step::interval(plan))
         });
-        let before = self.in_flight.replace(open).unwrap_or(open);
+        let before = self.in_flight.replace(in_flight).unwrap_or(in_flight);
         for side in Side::BOTH {
-            interval.sides[side].opened = open[side] - before[side];
+            interval.sides[side].opened = in_flight[side] - before[side];
         }
     }
 
@@ -402,26 +402,28 @@ impl Analysis {
         verdict.control_requests = verdict.control_requests.saturating_add(requests.control);
         shared.canary_requests = shared.canary_requests.saturating_add(requests.canary);
         if requests.control > 0 {
-            let open = sides
+            let in_flight = sides
                 .canary
                 .load
                 .time_in_flight
                 .div_duration_f64(step::interval(plan));
-            shared.preexisting_streams.get_or_insert(open);
+            shared.preexisting_streams.get_or_insert(in_flight);
         }
         shared.clock.since_full_traffic += u32::from(rollout.has_shipped);
 
         shared
             .canary_starts
-            .remove_failures(&mut sides.canary, &ready.canary);
+            .exclude_errors(&mut sides.canary, &ready.canary);
         shared
             .control_starts
-            .remove_failures(&mut sides.control, &ready.control);
+            .exclude_errors(&mut sides.control, &ready.control);
 
         // The canary is warm once it has served enough requests per instance. If it has no traffic
         // and the plan continues without data, warm-up depends only on elapsed time.
+        let continues_without_traffic =
+            shared.canary_requests == 0 && plan.if_no_data == IfNoData::Continue;
         let is_warm = shared.canary_requests >= WARMUP_REQUESTS * ready.canary.len() as u64
-            || shared.canary_requests == 0 && plan.if_no_data == IfNoData::Continue;
+            || continues_without_traffic;
         shared.clock.advance(added, snapshot.elapsed, is_warm);
 
         Context {
@@ -436,8 +438,8 @@ impl Analysis {
             requests: Sides::new(verdict.canary_requests, verdict.control_requests),
             origin: interval.origin,
             metrics,
-            cold_start_failures: shared.canary_starts.failures,
-            requests_since_cold_start_failure: shared.canary_starts.later_requests,
+            cold_start_errors: shared.canary_starts.failures,
+            requests_since_cold_start_error: shared.canary_starts.later_requests,
             has_baseline: self.health.has_baseline(),
             is_connecting,
             preexisting_streams: shared.preexisting_streams.unwrap_or(0.0),
@@ -458,18 +460,18 @@ impl Analysis {
             self.unready_at = Some(now);
         }
 
-        let restart = canary
+        let restarted_at = canary
             .restarts
             .iter()
             .rfind(|restart| restart.is_canary)
             .map(|restart| restart.exit.at);
-        let first_requests = (rollout.step == Some(0)).then_some(rollout.step_started_at);
+        let first_step_at = (rollout.step == Some(0)).then_some(rollout.step_started_at);
 
-        let within = CONNECT_GRACE_PERIOD + step::interval(&rollout.plan);
-        let mut starts = [self.unready_at, restart, first_requests]
+        let grace_period = CONNECT_GRACE_PERIOD + step::interval(&rollout.plan);
+        let mut starts = [self.unready_at, restarted_at, first_step_at]
             .into_iter()
             .flatten();
-        starts.any(|at| now.abs_diff(at) < within)
+        starts.any(|at| now.abs_diff(at) < grace_period)
     }
 
     /// Evaluates the signals that apply to this step, and returns their assessments, most severe
@@ -479,7 +481,7 @@ impl Analysis {
         context: &Context<'_>,
         interval: &Interval,
     ) -> Vec<(&'static str, Assessment)> {
-        let earlier = std::mem::take(&mut self.verdict.signals);
+        let earlier_results = std::mem::take(&mut self.verdict.signals);
         self.evidence = 0.0;
         self.needs_checkpoint = false;
 
@@ -491,7 +493,9 @@ impl Analysis {
                 continue;
             }
 
-            let earlier = earlier.iter().find(|result| result.name == signal.name);
+            let earlier = earlier_results
+                .iter()
+                .find(|result| result.name == signal.name);
             let assessment = entry.assess(context, interval, &self.health, earlier);
             self.evidence = self.evidence.max(assessment.evidence);
             self.needs_checkpoint |= assessment.needs_checkpoint;
@@ -582,7 +586,7 @@ impl Analysis {
         DurableState {
             is_bypassed: self.bypass.is_some(),
             is_control_worse: !self.verdict.control_problem.is_empty(),
-            cold_start_failures: self.shared.canary_starts.failures,
+            cold_start_errors: self.shared.canary_starts.failures,
         }
     }
 }

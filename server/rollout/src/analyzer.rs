@@ -26,7 +26,7 @@ use crate::messages::summary;
 use crate::metrics::ScrapeTarget;
 use crate::moves::Dependency;
 use crate::moves::{self, Action, ActionWithReason, Inputs};
-use crate::queries::{Queries, QueryTarget};
+use crate::queries::{Queries, QuerySubject, QueryTarget};
 use crate::reason::{Clause, Reason};
 use crate::sides::Sides;
 use crate::signals::EVIDENCE_THRESHOLD;
@@ -167,19 +167,19 @@ impl Analyzer {
     ///
     /// Errors caused by a dependency stay in the service's windows after the dependency recovers.
     /// The dependency is therefore remembered for another `TREND` intervals.
-    pub(crate) fn set_dependency(&mut self, found: Option<Dependency>) {
+    pub(crate) fn set_dependency(&mut self, latest: Option<Dependency>) {
         let mut earlier = self.dependency.take();
         if let Some(earlier) = &mut earlier {
             earlier.age += 1;
         }
         let earlier = earlier.filter(|earlier| earlier.age <= TREND);
-        let found = found.map(|dependency| SuspectedDependency { dependency, age: 0 });
+        let latest = latest.map(|dependency| SuspectedDependency { dependency, age: 0 });
 
-        // Prefer a dependency that changed recently. A tie goes to `found`, because `max_by_key`
+        // Prefer a dependency that changed recently. A tie goes to `latest`, because `max_by_key`
         // returns the last maximum.
         self.dependency = earlier
             .into_iter()
-            .chain(found)
+            .chain(latest)
             .max_by_key(|suspect| suspect.dependency.change.is_some());
     }
 
@@ -238,15 +238,16 @@ impl Analyzer {
             let Some(control) = canary.controls.first() else {
                 continue;
             };
+
+            let subject = QuerySubject {
+                rollout: rollout.id,
+                service_index: index,
+                service: &canary.service,
+                groups: Sides::new(&canary.group, control),
+            };
             for name in &rollout.plan.queries {
-                let releases = (&canary.service, Sides::new(&canary.group, control));
-                let query = (name.as_str(), queries.get(name));
-                targets.extend(analysis.windows.take_due(
-                    query,
-                    releases,
-                    (rollout.id, index),
-                    now,
-                ));
+                let query = queries.get(name);
+                targets.extend(analysis.windows.take_due(name, query, &subject, now));
             }
         }
         targets
@@ -307,7 +308,7 @@ impl Analyzer {
         // bake would pass after one healthy minute.
         let is_service_worse = self
             .classifications()
-            .any(|found| found == Classification::ServiceWorse);
+            .any(|classification| classification == Classification::ServiceWorse);
         if is_waiting && is_service_worse && rollout.is_at_starting_share() {
             self.services.iter_mut().for_each(Analysis::restart_clock);
         }
@@ -315,12 +316,11 @@ impl Analyzer {
         // Operators are normally notified by the transition to `Held`. If the canary starts failing
         // while the rollout is already paused or held, there is no such transition, so send a
         // one-time warning instead.
-        if action == Action::Hold
-            && self.has_worse_canary()
-            && !std::mem::replace(&mut self.state.has_warned_of_canary, true)
-            && matches!(rollout.state, State::Paused | State::Held)
-        {
-            return (Move::Warn, reason);
+        if action == Action::Hold && self.has_worse_canary() && !self.state.has_warned_of_canary {
+            self.state.has_warned_of_canary = true;
+            if matches!(rollout.state, State::Paused | State::Held) {
+                return (Move::Warn, reason);
+            }
         }
 
         // A step that waits too long is held. Only count waiting time after the step's planned
@@ -487,10 +487,13 @@ impl Analyzer {
         // Traffic during an outage can't show that the canary is healthy, so restart the step once
         // the service recovers.
         self.is_in_outage |= waits_for_dependency;
-        if is_healthy && std::mem::take(&mut self.is_in_outage) && rollout.is_live() {
-            // Clearing the step makes `sync_step` treat the current one as new.
-            state.step = None;
-            self.sync_step(rollout);
+        if is_healthy && self.is_in_outage {
+            self.is_in_outage = false;
+            if rollout.is_live() {
+                // Clearing the step makes `sync_step` treat the current one as new.
+                state.step = None;
+                self.sync_step(rollout);
+            }
         }
     }
 
@@ -548,11 +551,11 @@ impl Analyzer {
         rollout: &Rollout,
         waits_for: Option<&Reason>,
     ) -> Option<Reason> {
-        let hour = step::intervals_for(&rollout.plan, STEP_BACK_SECONDS);
+        let monitoring_intervals = step::intervals_for(&rollout.plan, STEP_BACK_SECONDS);
         let is_over = self
             .services
             .iter()
-            .any(|service| service.clock().since_full_traffic >= hour);
+            .any(|service| service.clock().since_full_traffic >= monitoring_intervals);
         let cannot_analyze = self
             .services
             .iter()

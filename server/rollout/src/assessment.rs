@@ -32,9 +32,9 @@ pub(crate) struct Context<'a> {
     /// Metrics scraped from each release's instances.
     pub(crate) metrics: Sides<ReleaseMetrics>,
     /// Canary errors that were excluded as cold-start errors.
-    pub(crate) cold_start_failures: u64,
+    pub(crate) cold_start_errors: u64,
     /// Requests to the canary since its last cold-start error.
-    pub(crate) requests_since_cold_start_failure: u64,
+    pub(crate) requests_since_cold_start_error: u64,
     /// Whether the service has a pre-rollout baseline to compare against.
     pub(crate) has_baseline: bool,
     /// Whether callers may still be connecting to the canary.

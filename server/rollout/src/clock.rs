@@ -12,6 +12,9 @@ const TRAFFIC_FRACTION_MIN: f64 = 0.25;
 /// requests. Shorter gaps can happen by chance.
 const MISSING_REQUESTS_MIN: f64 = 10.0;
 
+/// The moving average of requests covers about an hour.
+const AVERAGED_INTERVALS_MAX: u32 = 60 * MINUTE;
+
 /// One service's step timer.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Clock {
@@ -78,12 +81,16 @@ impl Clock {
         self.added = added;
         self.counted = self.counted.saturating_add(added).min(elapsed);
         self.seen = self.seen.saturating_add(added);
-        self.warm = self.warm.saturating_add(added) * u32::from(is_warm);
+        self.warm = if is_warm {
+            self.warm.saturating_add(added)
+        } else {
+            0
+        };
     }
 
     /// Records an interval's request count, and returns how far to advance the timer.
     pub(crate) fn record(&mut self, requests: u64) -> u32 {
-        self.weight = (self.weight + 1).min(60 * MINUTE);
+        self.weight = (self.weight + 1).min(AVERAGED_INTERVALS_MAX);
         self.mean_requests += (requests as f64 - self.mean_requests) / f64::from(self.weight);
 
         if requests == 0 || (requests as f64) < TRAFFIC_FRACTION_MIN * self.mean_requests {

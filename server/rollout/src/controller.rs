@@ -205,7 +205,7 @@ impl Controller {
             if !rollout.is_under_analysis() {
                 analyzer.record(registry, rollout, &[], now);
             } else if let Some(period) = tracked.cursor.advance(poll, services) {
-                let causes = rollout.canaries.iter().filter_map(|canary| {
+                let dependencies = rollout.canaries.iter().filter_map(|canary| {
                     let errors = poll.recent_errors(canary.service.as_str());
                     let cause = failed_requests.cause_of(&canary.service, errors, alarms)?;
                     // A dependency in the same rollout isn't an external cause, so don't wait for
@@ -218,13 +218,14 @@ impl Controller {
                     let change = RecentChange::newest(registry, &cause.service, since, now);
                     Some(Dependency { cause, change })
                 });
-                analyzer.set_dependency(causes.max_by_key(|cause| cause.change.is_some()));
+                let likeliest = dependencies.max_by_key(|dependency| dependency.change.is_some());
+                analyzer.set_dependency(likeliest);
                 analyzer.record(registry, rollout, &period.services, now);
             }
 
             let (mut next_move, mut finding) = analyzer.decide(registry, rollout);
             if next_move == Move::Stay && analyzer.is_teardown_due(rollout) {
-                (next_move, finding) = tear_down(registry, rollout, &mut decisions);
+                (next_move, finding) = plan_teardowns(registry, rollout, &mut decisions);
             }
 
             tracked.unsaved_intervals += 1;
@@ -334,12 +335,12 @@ fn should_propose_now(rollout: &Rollout, next_move: Move, finding: &Finding) -> 
 ///
 /// When there is nothing left to tear down, returns `Move::EndTeardown` and a warning that lists
 /// any skipped controls.
-fn tear_down(
+fn plan_teardowns(
     registry: &Registry,
     rollout: &Rollout,
     decisions: &mut Vec<Decision>,
 ) -> (Move, Finding) {
-    let before = decisions.len();
+    let decisions_before = decisions.len();
     let mut skipped = Vec::new();
     for canary in &rollout.canaries {
         let Some(service) = registry.service(&canary.service) else {
@@ -365,7 +366,7 @@ fn tear_down(
         }
     }
 
-    if decisions.len() > before {
+    if decisions.len() > decisions_before {
         return (Move::Stay, Finding::default());
     }
     if skipped.is_empty() {

@@ -75,8 +75,8 @@ pub enum Errors {
         fault: Fault,
         instance: InstanceId,
         zone: String,
-        own: f64,
-        others: f64,
+        instance_rate: f64,
+        peer_rate: f64,
     },
     /// The most common errors, as `(status, method)` pairs.
     MostFrequent(Vec<(String, String)>),
@@ -176,8 +176,8 @@ pub enum Response {
         instance: InstanceId,
         method: String,
         feature: String,
-        own: f64,
-        others: f64,
+        instance_rate: f64,
+        peer_rate: f64,
     },
     Compared {
         samples: u64,

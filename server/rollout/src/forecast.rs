@@ -165,8 +165,8 @@ fn missing_baseline_warning(bake: &Rollout, step: &Step, traffic: &Traffic) -> O
 
 fn uneven_load_warning(service: &Service, canary: &Canary, share: f64) -> Option<String> {
     let canary_capacity = service.capacity_of(std::slice::from_ref(&canary.group)) as f64;
-    let control = service.capacity_of(&canary.controls) as f64;
-    let ratio = (share / canary_capacity) / ((1.0 - share) / control);
+    let control_capacity = service.capacity_of(&canary.controls) as f64;
+    let ratio = (share / canary_capacity) / ((1.0 - share) / control_capacity);
 
     (canary_capacity > 0.0 && ratio > LOAD_RATIO_MAX).then(|| {
         format!(

@@ -273,8 +273,8 @@ impl Health {
         }
 
         let is_small = step.share < SAFE_SHARE_MAX || !self.has_baseline();
-        context.rollout.stepped_back_from.is_none()
-            && (step.index == 0 || step.phase == Phase::BeforeBake && is_small)
+        let is_early = step.index == 0 || (step.phase == Phase::BeforeBake && is_small);
+        is_early && context.rollout.stepped_back_from.is_none()
     }
 
     /// Evaluates the `service` signal.
@@ -326,13 +326,7 @@ impl Health {
         let worse = self
             .find_sustained_excess(context, MINUTE, QUARTER)
             .or_else(|| self.find_sustained_excess(context, SETTLING, MINUTE))
-            .or_else(|| {
-                // At 100%, the `error-rate` signal no longer runs. Check the whole window, so that
-                // a low-traffic service's errors can still add up to a finding.
-                let third = self.window.iter().len() as u32 / 3;
-                let is_due = context.step.phase == Phase::FullTraffic && third > MINUTE;
-                is_due.then(|| self.find_excess(context, 3 * third, third))?
-            });
+            .or_else(|| self.find_excess_at_full_traffic(context));
         let recent_excess = || {
             self.find_excess(context, QUARTER, QUARTER)
                 .or_else(|| self.find_excess(context, MINUTE, MINUTE))
@@ -424,25 +418,37 @@ impl Health {
         })
     }
 
+    /// Checks the whole window, in thirds, once the canary has all traffic.
+    ///
+    /// The `error-rate` signal no longer runs at 100%, so this lets a low-traffic service's errors
+    /// still add up to a finding.
+    fn find_excess_at_full_traffic(&self, context: &Context<'_>) -> Option<Service> {
+        let third = self.window.iter().len() as u32 / 3;
+        if context.step.phase != Phase::FullTraffic || third <= MINUTE {
+            return None;
+        }
+        self.find_excess(context, 3 * third, third)
+    }
+
     /// Like [`Self::find_excess`], but returns `None` until the window holds `count` intervals.
     fn find_sustained_excess(
         &self,
         context: &Context<'_>,
         count: u32,
-        length: u32,
+        chunk_length: u32,
     ) -> Option<Service> {
         if self.window.last(count).len() < count as usize {
             return None;
         }
-        self.find_excess(context, count, length)
+        self.find_excess(context, count, chunk_length)
     }
 
     /// Finds a metric that exceeds its threshold over the last `count` intervals, both overall and
-    /// in every chunk of `length` intervals.
-    fn find_excess(&self, context: &Context<'_>, count: u32, length: u32) -> Option<Service> {
+    /// in every chunk of `chunk_length` intervals.
+    fn find_excess(&self, context: &Context<'_>, count: u32, chunk_length: u32) -> Option<Service> {
         let periods: Vec<_> = self.window.last(count).map(|period| period.all).collect();
         let chunks: Vec<_> = periods
-            .chunks(length as usize)
+            .chunks(chunk_length as usize)
             .map(|chunk| self.compare_with_baseline(Values::sum(chunk.iter().copied())))
             .collect();
 

@@ -63,7 +63,7 @@ pub(crate) struct Sample {
     /// Fraction of the release's traffic that was observed. Below 1 if scrapes are missing.
     pub(crate) coverage: f64,
     /// Cold-start errors that were removed from the counts. They remain in `table`.
-    pub(crate) cold_start_failures: u64,
+    pub(crate) cold_start_errors: u64,
     /// Net increase in in-flight requests during the interval.
     ///
     /// Adding this to the completed requests gives the number of requests started. Completions
@@ -181,11 +181,11 @@ impl Sample {
 
     /// Returns the fault tally, ignoring table rows that match `is_excluded`.
     ///
-    /// The tally is segmented by bucket set, and also by instance if `has_multiple_instances`.
+    /// The tally is segmented by bucket set, and also by instance if `by_instance`.
     pub(crate) fn faults(
         &self,
         fault: Fault,
-        has_multiple_instances: bool,
+        by_instance: bool,
         is_excluded: impl Fn(&str, &Row) -> bool,
     ) -> Breakdown {
         let mut faults = Breakdown::default();
@@ -202,7 +202,7 @@ impl Sample {
 
         let all = Tally::from(fault.rate(&self.load));
         faults.all = all - excluded;
-        if !has_multiple_instances {
+        if !by_instance {
             return faults;
         }
 
@@ -239,8 +239,8 @@ impl Sample {
     /// Returns the number of requests not attributed to an instance, or 0 if most successes are
     /// attributed.
     pub(crate) fn unattributed_requests(&self) -> f64 {
-        let named: u64 = self.instances.values().map(|load| load.requests).sum();
-        let unattributed = self.load.requests.saturating_sub(named);
+        let attributed: u64 = self.instances.values().map(|load| load.requests).sum();
+        let unattributed = self.load.requests.saturating_sub(attributed);
         if unattributed > self.load.successes() / 2 {
             unattributed as f64
         } else {

@@ -119,7 +119,7 @@ impl<'a> MessageFormatter<'a> {
         } = self;
         match finding {
             Service::WorseThanBaseline { share, metric } => {
-                let [now, baseline, threshold] = values(metric);
+                let [now, baseline, threshold] = format_values(metric);
                 format!(
                     "with {canary} at {}%, the overall {} of {service} was {now} (baseline: \
                      {baseline}, threshold: {threshold})",
@@ -222,7 +222,7 @@ fn format_last_exit(code: Option<u32>) -> String {
         .unwrap_or_default()
 }
 
-fn without(segment: Segment) -> String {
+fn format_exclusion(segment: Segment) -> String {
     if is_bucket_set(segment) {
         format!("without sticky users whose bucket ends in {segment}")
     } else {
@@ -231,7 +231,7 @@ fn without(segment: Segment) -> String {
 }
 
 /// Formats the canary's value, the control's value and the threshold.
-fn values(metric: &Metric) -> [String; 3] {
+fn format_values(metric: &Metric) -> [String; 3] {
     [metric.canary(), metric.control(), metric.threshold()].map(|value| match metric.unit() {
         MetricUnit::Milliseconds => millis(value),
         MetricUnit::Ratio => percent(value),

@@ -142,9 +142,9 @@ impl Metrics {
 
         let has_capacity = self.instances.len() < TRACKED_INSTANCES_MAX;
         self.instances.retain(|id, scrapes| {
-            let found = selected.iter().find(|(_, instance)| instance.id() == id);
-            scrapes.is_selected = found.is_some();
-            match found {
+            let selection = selected.iter().find(|(_, instance)| instance.id() == id);
+            scrapes.is_selected = selection.is_some();
+            match selection {
                 Some((side, _)) => *side == scrapes.side,
                 None => has_capacity && scrapes.has_recent_attempts(),
             }
@@ -255,10 +255,11 @@ impl Metrics {
             }
         }
 
-        let enough = (REPORTED_FRACTION_MIN * served_requests)
+        let required_reports = (REPORTED_FRACTION_MIN * served_requests)
             .min(REPORTED_REQUESTS_MIN * self.last_minute.iter().len() as f64);
-        let is_underreported =
-            |count: fn(&Traffic) -> f64| count(&minute.canary) + count(&minute.control) < enough;
+        let is_underreported = |count: fn(&Traffic) -> f64| {
+            count(&minute.canary) + count(&minute.control) < required_reports
+        };
         if is_underreported(|traffic| traffic.reported_requests) {
             interval.use_served(Origin::Instances, served);
         } else if is_underreported(|traffic| traffic.requests_with_method) {

@@ -366,7 +366,7 @@ fn proceed(inputs: &Inputs<'_>) -> ActionWithReason {
 fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWithReason {
     let plan = &inputs.rollout.plan;
     let checkpoint = inputs.checkpoint;
-    let rejection = match action {
+    let blocked_clause = match action {
         Action::Run | Action::Wait(_) | Action::Hold => {
             return (action, reason);
         }
@@ -397,7 +397,8 @@ fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWi
         && inputs.rollout.step > Some(0)
         && inputs.rollout.state != State::Paused;
 
-    let reject = |fallback, reason: Reason, clauses| (fallback, reason.and(rejection(clauses)));
+    let reject =
+        |fallback, reason: Reason, clauses| (fallback, reason.and(blocked_clause(clauses)));
 
     if let Some(control) = inputs.worse_control() {
         return reject(in_place, reason, control.clauses);
@@ -424,7 +425,7 @@ impl Findings {
     pub(crate) fn find(&self, classification: Classification) -> Option<Reason> {
         self.signals
             .iter()
-            .find(|(found, _)| *found == classification)
+            .find(|(result, _)| *result == classification)
             .map(|(_, reason)| reason.clone())
     }
 

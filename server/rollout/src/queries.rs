@@ -48,6 +48,15 @@ pub struct QueryTarget {
     must_not_fall: bool,
 }
 
+/// The service and releases that a query compares.
+pub(crate) struct QuerySubject<'a> {
+    pub(crate) rollout: Revision,
+    /// Index of the service in the rollout.
+    pub(crate) service_index: usize,
+    pub(crate) service: &'a ServiceName,
+    pub(crate) groups: Sides<&'a GroupName>,
+}
+
 /// A query's result for one window.
 #[derive(Debug)]
 pub(crate) struct QueryResult {
@@ -172,12 +181,12 @@ impl Query {
 impl QueryWindows {
     /// Returns the query to run if its window has elapsed, and starts the next window.
     ///
-    /// `service_index` is the service's position in the rollout.
+    /// `query` is `None` if this replica doesn't define `name`, which is recorded as an error.
     pub(crate) fn take_due(
         &mut self,
-        (name, query): (&str, Option<&Query>),
-        (service, groups): (&ServiceName, Sides<&GroupName>),
-        (rollout, service_index): (Revision, usize),
+        name: &str,
+        query: Option<&Query>,
+        subject: &QuerySubject<'_>,
         now: Timestamp,
     ) -> Option<QueryTarget> {
         let Some(query) = query else {
@@ -199,15 +208,15 @@ impl QueryWindows {
         }
 
         let started = std::mem::replace(&mut starts.current, now);
-        let requests = [groups.canary, groups.control].map(|group| {
-            let promql = query.render(service.as_str(), group.as_str());
+        let requests = [subject.groups.canary, subject.groups.control].map(|group| {
+            let promql = query.render(subject.service.as_str(), group.as_str());
             (group.clone(), promql)
         });
         Some(QueryTarget {
             requests,
             at: now,
-            rollout,
-            service: service_index,
+            rollout: subject.rollout,
+            service: subject.service_index,
             name: name.to_owned(),
             started,
             must_not_fall: query.must_not_fall,
@@ -225,14 +234,12 @@ impl QueryWindows {
             return;
         }
 
+        let [(canary_group, _), (control_group, _)] = &target.requests;
         let values = match result {
             Err(error) => Err(QueryError::Failed(error)),
             Ok([Some(canary), Some(control)]) => Ok(Sides::new(canary, control)),
-            Ok([canary, _]) => {
-                // Name the first release without a value: the canary (index 0) or the control (1).
-                let (group, _) = &target.requests[usize::from(canary.is_some())];
-                Err(QueryError::Empty(group.clone()))
-            }
+            Ok([None, _]) => Err(QueryError::Empty(canary_group.clone())),
+            Ok([Some(_), None]) => Err(QueryError::Empty(control_group.clone())),
         };
         self.query_results.push(QueryResult {
             name: target.name.clone(),

@@ -240,7 +240,11 @@ impl Signal {
             // At 100%, only bakes check for traffic, because a bake must not pass without any. A
             // shipped rollout has already passed and is only being monitored.
             Source::Requests => plan.is_bake,
-            _ => false,
+            Source::Counts(..)
+            | Source::Responses(_)
+            | Source::Latency
+            | Source::Means(..)
+            | Source::Queries => false,
         }
     }
 

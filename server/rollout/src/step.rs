@@ -1,5 +1,6 @@
 //! Step requirements and analysis window lengths, both measured in intervals.
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
 use trimtab_registry::rollout::Plan;
@@ -64,11 +65,11 @@ impl Step {
     pub fn new(plan: &Plan, index: u32) -> Self {
         let share = plan.share(index);
         let bake = plan.bake_step();
-        let (phase, seconds) = match index {
-            _ if index < bake => (Phase::BeforeBake, plan.step_seconds),
-            _ if index == bake => (Phase::Bake, plan.bake_seconds),
-            _ if share < WHOLE => (Phase::AfterBake, 2 * plan.step_seconds),
-            _ => (Phase::FullTraffic, 2 * plan.step_seconds),
+        let (phase, seconds) = match index.cmp(&bake) {
+            Ordering::Less => (Phase::BeforeBake, plan.step_seconds),
+            Ordering::Equal => (Phase::Bake, plan.bake_seconds),
+            Ordering::Greater if share < WHOLE => (Phase::AfterBake, 2 * plan.step_seconds),
+            Ordering::Greater => (Phase::FullTraffic, 2 * plan.step_seconds),
         };
 
         // A standalone bake runs at its plan's last step, for the requested duration. It only

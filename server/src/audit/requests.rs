@@ -42,18 +42,41 @@ pub(super) enum RecordOutcome {
     Dropped,
 }
 
-/// Counts requests by identity and `is_denied`, then by method and host. The service isn't part of
-/// the key because a client could make up thousands of service names.
+/// Identifies a budget of [`DISTINCT_REQUESTS_MAX`]. Each identity has one for allowed requests and
+/// one for denied requests.
+#[derive(Debug, Eq, Hash, PartialEq)]
+struct ClientKey {
+    identity: String,
+    is_denied: bool,
+}
+
+/// Identifies repeats of a request. The service isn't part of the key because a client could make
+/// up thousands of service names.
+#[derive(Debug, Eq, Hash, PartialEq)]
+struct RequestKey {
+    method: String,
+    host: IpAddr,
+}
+
+/// Counts each client's repeated requests.
 #[derive(Debug, Default)]
-pub(super) struct RequestAggregator(HashMap<(String, bool), HashMap<(String, IpAddr), Aggregate>>);
+pub(super) struct RequestAggregator {
+    clients: HashMap<ClientKey, HashMap<RequestKey, Aggregate>>,
+}
 
 impl RequestAggregator {
     /// Counts a request and returns how it should be logged.
     pub(super) fn record(&mut self, request: &ClientRequest, now: Instant) -> RecordOutcome {
-        let client = (request.identity.clone(), request.is_denied);
-        let requests = self.0.entry(client).or_default();
+        let client = ClientKey {
+            identity: request.identity.clone(),
+            is_denied: request.is_denied,
+        };
+        let requests = self.clients.entry(client).or_default();
 
-        let key = (request.request.clone(), request.address.ip());
+        let key = RequestKey {
+            method: request.request.clone(),
+            host: request.address.ip(),
+        };
         if let Some(aggregate) = requests.get_mut(&key) {
             aggregate.count += 1;
             aggregate.last = request.clone();
@@ -75,7 +98,7 @@ impl RequestAggregator {
     /// Returns the aggregated requests that are due to be logged, with their counts.
     pub(super) fn take_due(&mut self, now: Instant) -> Vec<(ClientRequest, u64)> {
         let mut due = Vec::new();
-        self.0.retain(|_, requests| {
+        self.clients.retain(|_, requests| {
             requests.retain(|_, aggregate| {
                 if now.duration_since(aggregate.interval_start) < LINE_INTERVAL {
                     return true;

@@ -75,7 +75,23 @@ pub struct ClientConnection {
     /// Callers and instances that use the connection.
     uses: Mutex<BTreeSet<String>>,
     /// See [`Self::served_certificate`].
-    served_certificate: Mutex<Option<(String, u64)>>,
+    served_certificate: Mutex<Option<ServedCertificate>>,
+}
+
+/// A certificate that an instance presents to its callers.
+#[derive(Clone, Debug)]
+pub struct ServedCertificate {
+    /// The instance, as `SERVICE/ID`.
+    pub instance: String,
+    /// When the certificate expires, in Unix seconds.
+    pub expires_at: u64,
+}
+
+/// The result of an authorization check.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Decision {
+    Allowed,
+    Denied,
 }
 
 impl ClientConnection {
@@ -194,11 +210,11 @@ impl ClientConnection {
     /// Appends the client's identity to an ID or name that the client chose. This prevents
     /// collisions when two identities choose the same name.
     pub fn qualified_id(&self, name: &str) -> String {
-        self.with_owner(sanitize_client_name(name))
+        self.append_identity(sanitize_client_name(name))
     }
 
     /// Like [`Self::qualified_id`], but for a validated ID that must not be truncated.
-    pub fn with_owner(&self, name: String) -> String {
+    pub fn append_identity(&self, name: String) -> String {
         match self.identity() {
             Some(identity) => format!("{name} of {identity}"),
             None if self.subject == Subject::Anonymous => format!("{name} without certificate"),
@@ -303,13 +319,12 @@ impl ClientConnection {
         certificate.is_some_and(|certificate| certificate.not_after < credentials::now())
     }
 
-    /// If one of the client's instances serves a certificate that's due for renewal, returns the
-    /// instance's name and the certificate's expiry in Unix seconds.
-    pub fn served_certificate(&self) -> Option<(String, u64)> {
+    /// Returns the certificate that one of the client's instances serves, if it's due for renewal.
+    pub fn served_certificate(&self) -> Option<ServedCertificate> {
         self.served_certificate.lock().clone()
     }
 
-    pub fn set_served_certificate(&self, served_certificate: Option<(String, u64)>) {
+    pub fn set_served_certificate(&self, served_certificate: Option<ServedCertificate>) {
         *self.served_certificate.lock() = served_certificate;
     }
 
@@ -342,11 +357,10 @@ impl ClientConnection {
         });
 
         let is_expired = self.is_expired();
-        let is_granted = access == Access::Deploy && self.deployer_source.is_some();
+        let is_granted = self.is_granted_to_source(access);
         if allows(&self.subject, access, is_expired) || (is_granted && !is_expired) {
             if matches!(access, Access::Deploy | Access::Backup | Access::Operate) {
-                let is_denied = false;
-                self.audit_request(request, None, is_denied);
+                self.audit_request(request, None, Decision::Allowed);
             }
             return Ok(());
         }
@@ -357,7 +371,7 @@ impl ClientConnection {
             self.schedule_disconnect();
         }
 
-        let reason = self.denial_reason(access, is_expired, is_granted);
+        let reason = self.denial_reason(access, is_expired);
         Err(self.deny(
             request,
             None,
@@ -365,13 +379,17 @@ impl ClientConnection {
         ))
     }
 
-    /// Explains why [`Self::require`] denied a request. `is_granted` is true if
-    /// `--deployer-sources` grants the client this permission.
-    fn denial_reason(&self, access: Access, is_expired: bool, is_granted: bool) -> String {
+    /// Returns whether `--deployer-sources` grants the client this permission.
+    fn is_granted_to_source(&self, access: Access) -> bool {
+        access == Access::Deploy && self.deployer_source.is_some()
+    }
+
+    /// Explains why [`Self::require`] denied a request.
+    fn denial_reason(&self, access: Access, is_expired: bool) -> String {
         let name = self.name();
         let needed = access.required_role();
-        let is_denied_by_expiry =
-            is_expired && (is_granted || allows(&self.subject, access, false));
+        let is_allowed_before_expiry =
+            self.is_granted_to_source(access) || allows(&self.subject, access, false);
 
         match &self.subject {
             Subject::Role(Role::Proxy(_)) => format!(
@@ -381,7 +399,7 @@ impl ClientConnection {
             _ if is_expired && self.is_user => {
                 format!("the proxy certificate for {name} has expired")
             }
-            Subject::Role(role) if is_denied_by_expiry => format!(
+            Subject::Role(role) if is_expired && is_allowed_before_expiry => format!(
                 "the certificate for {name} has expired. To issue a new one: {}",
                 issue_command(role)
             ),
@@ -534,15 +552,14 @@ impl ClientConnection {
 
     /// Records a denial in the audit log and returns `PERMISSION_DENIED`.
     pub(crate) fn deny(&self, request: &str, service: Option<&str>, message: String) -> Status {
-        let is_denied = true;
-        self.audit_request(request, service, is_denied);
+        self.audit_request(request, service, Decision::Denied);
         Status::permission_denied(message)
     }
 
-    fn audit_request(&self, request: &str, service: Option<&str>, is_denied: bool) {
+    fn audit_request(&self, request: &str, service: Option<&str>, decision: Decision) {
         self.audit.log_request(|| ClientRequest {
             identity: self.identity().map_or("", Identity::as_str).to_owned(),
-            is_denied,
+            is_denied: decision == Decision::Denied,
             request: request.to_owned(),
             service: service.map(str::to_owned),
             address: self.address,

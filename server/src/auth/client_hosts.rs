@@ -34,7 +34,7 @@ pub(crate) enum ClientHosts {
     /// No hosts. Applies to plaintext Eureka clients in a TLS cluster.
     None,
     /// The IP address that a service connects from, and the hostnames that resolve to it.
-    Only(IpAddr, Vec<String>),
+    Only { ip: IpAddr, hostnames: Vec<String> },
 }
 
 impl ClientHosts {
@@ -64,17 +64,18 @@ impl ClientHosts {
                 _ => None,
             }
         });
-        let matching = join_all(lookups).await;
-        ClientHosts::Only(ip, matching.into_iter().flatten().collect())
+        let hostnames = join_all(lookups).await.into_iter().flatten().collect();
+        ClientHosts::Only { ip, hostnames }
     }
 
     pub(crate) fn contains(&self, address: &Address) -> bool {
-        let ClientHosts::Only(ip, names) = self else {
-            return matches!(self, ClientHosts::All);
-        };
-        match address.socket_addr() {
-            Some(numeric) => numeric.ip() == *ip,
-            None => names.iter().any(|name| name == host(address)),
+        match self {
+            ClientHosts::All => true,
+            ClientHosts::None => false,
+            ClientHosts::Only { ip, hostnames } => match address.socket_addr() {
+                Some(numeric) => numeric.ip() == *ip,
+                None => hostnames.iter().any(|name| name == host(address)),
+            },
         }
     }
 }
@@ -90,8 +91,12 @@ async fn resolve(name: String) -> Option<Vec<IpAddr>> {
         // The blocking task owns the permit because it keeps running if a timeout drops this
         // future.
         let _permit = permit;
-        let found = (name.as_str(), 0).to_socket_addrs().ok()?;
-        Some(found.map(|address| address.ip().to_canonical()).collect())
+        let addresses = (name.as_str(), 0).to_socket_addrs().ok()?;
+        Some(
+            addresses
+                .map(|address| address.ip().to_canonical())
+                .collect(),
+        )
     });
     lookup.await.ok()?
 }

@@ -22,8 +22,16 @@ const PAST_RETENTION_SECS: u64 = 86_400;
 /// Maximum number of disconnected clients to remember. The oldest is evicted first.
 const PAST_CLIENTS_MAX: usize = 1_000;
 
-/// A disconnected client's address, what it used the connection for, and its user agent.
-pub type PastClient = (IpAddr, Vec<String>, String);
+/// A plaintext client that has disconnected.
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+pub struct PastClient {
+    /// The host that the client connected from.
+    pub address: IpAddr,
+    /// See [`ClientConnection::uses`].
+    pub uses: Vec<String>,
+    /// The client library and version.
+    pub user_agent: String,
+}
 
 /// A cloneable handle to the set of open connections.
 #[derive(Clone, Debug, Default)]
@@ -100,11 +108,14 @@ impl OpenConnections {
         }
 
         let now = credentials::now();
+        let past_client = PastClient {
+            address: client.address.ip(),
+            uses,
+            user_agent: client.user_agent().to_owned(),
+        };
         let mut disconnect_times = self.disconnect_times();
-        disconnect_times.insert(
-            (client.address.ip(), uses, client.user_agent().to_owned()),
-            now,
-        );
+        disconnect_times.insert(past_client, now);
+
         if disconnect_times.len() > PAST_CLIENTS_MAX {
             let oldest = disconnect_times.iter().min_by_key(|(_, at)| **at);
             if let Some(oldest) = oldest.map(|(client, _)| client.clone()) {

@@ -165,7 +165,7 @@ impl AckCollector {
         let now = self.started.elapsed();
         let response = self.local_losses(services);
         let counts = services.iter().zip(revisions).map(|(service, revision)| {
-            let count = self.callers.count_of(now, service, *revision);
+            let count = self.callers.count_acks(now, service, *revision);
             CallerCount {
                 service: service.to_string(),
                 callers: count.callers as u32,
@@ -187,7 +187,7 @@ impl AckCollector {
             ..loss
         };
         let losses = self.poller.losses().into_iter().map(filter_to_services);
-        let (_, connected) = self.callers.counts();
+        let connected = self.callers.counts();
         AcksResponse {
             losses: losses.map(|loss| (&loss).into()).collect(),
             connected: connected.for_services(services).to_messages(),

@@ -24,13 +24,19 @@ pub struct ClusterAcks {
     /// be deduplicated, so a caller that has just switched replicas is counted twice.
     counts: BTreeMap<String, CallerCount>,
     /// In-flight requests by service, group and caller ID.
-    in_flight: BTreeMap<String, BTreeMap<(String, String), RequestsInFlight>>,
+    in_flight: BTreeMap<String, BTreeMap<InFlightKey, RequestsInFlight>>,
     pub(super) connected: CallerCounts,
     losses: BTreeMap<LossKey, Loss>,
     responded: BTreeSet<ReplicaId>,
     unreachable: BTreeSet<ReplicaId>,
     /// The union of all replicas' member lists.
     members: BTreeSet<ReplicaId>,
+}
+
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct InFlightKey {
+    group: String,
+    caller_id: String,
 }
 
 /// Identifies an event that disconnected callers, so that reports of it from several replicas can
@@ -112,9 +118,9 @@ impl ClusterAcks {
             cause: loss.cause,
             is_outage: loss.is_outage,
         };
-        let known = self.losses.entry(key).or_insert_with(|| loss.clone());
-        known.age = known.age.min(loss.age);
-        known.expected.merge_max(&loss.expected);
+        let entry = self.losses.entry(key).or_insert_with(|| loss.clone());
+        entry.age = entry.age.min(loss.age);
+        entry.expected.merge_max(&loss.expected);
     }
 
     /// Adds an ack, keeping the highest revision if multiple replicas report the same caller.
@@ -122,7 +128,7 @@ impl ClusterAcks {
         let callers = self.acks.entry(ack.service.clone()).or_default();
         let process = process_key(&ack.caller_id, ack.secret);
         match callers.get(&process) {
-            Some(known) if known.revision >= ack.revision => {}
+            Some(entry) if entry.revision >= ack.revision => {}
             _ => {
                 callers.insert(process, ack);
             }
@@ -132,13 +138,16 @@ impl ClusterAcks {
     /// Adds an in-flight count, keeping the highest if multiple replicas report the same caller.
     pub fn add_in_flight(&mut self, in_flight: RequestsInFlight) {
         let callers = self.in_flight.entry(in_flight.service.clone()).or_default();
-        let key = (in_flight.group.clone(), in_flight.caller_id.clone());
+        let key = InFlightKey {
+            group: in_flight.group.clone(),
+            caller_id: in_flight.caller_id.clone(),
+        };
         match callers.get_mut(&key) {
             // Entries without an ID aggregate many callers, so sum them instead.
-            Some(others) if in_flight.caller_id.is_empty() => {
-                others.requests = others.requests.saturating_add(in_flight.requests);
+            Some(total) if in_flight.caller_id.is_empty() => {
+                total.requests = total.requests.saturating_add(in_flight.requests);
             }
-            Some(known) if known.requests >= in_flight.requests => {}
+            Some(entry) if entry.requests >= in_flight.requests => {}
             _ => {
                 callers.insert(key, in_flight);
             }
@@ -185,12 +194,15 @@ impl ClusterAcks {
         first_acks.is_complete() && self.in_flight(service, group).is_empty()
     }
 
-    /// Returns the ack progress for `services`. `reasons_to_wait` covers every service in the
-    /// original query, not just these.
+    /// Returns how far the callers of `services` are in acknowledging `revision`.
+    ///
+    /// Lost callers aren't filtered by `services`. If acks were also collected for other services,
+    /// their lost callers appear in `reasons_to_wait` too.
     pub fn acks(&self, services: &[ServiceName], revision: u64) -> Acks {
         self.acks_by(ReconnectCheck::ByCount, services, revision)
     }
 
+    /// Like [`Self::acks`], but `reconnect_check` decides when lost callers count as reconnected.
     pub fn acks_by(
         &self,
         reconnect_check: ReconnectCheck,
@@ -233,11 +245,11 @@ impl ClusterAcks {
             ));
         }
 
-        let absent = absent.iter().map(|(_, _, count)| count);
+        let absent_counts = absent.iter().map(|(_, _, count)| count);
         Acks {
             callers: callers().count(),
             laggards,
-            absent: absent.fold(0, u32::saturating_add),
+            absent: absent_counts.fold(0, u32::saturating_add),
             reasons_to_wait,
             extra_wait,
             unreachable: self.unreachable.iter().copied().collect(),

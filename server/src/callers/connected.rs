@@ -19,7 +19,7 @@ use trimtab_proto::internal::v1::CallerAck;
 use trimtab_registry::name::{CallerService, GroupName, ServiceName};
 use trimtab_tls::Identity;
 
-use self::in_flight::RequestsByGroup;
+use self::in_flight::{LongRequests, RequestsByGroup};
 use self::polling::PollingCallers;
 use crate::callers::connected::acked_revisions::{AckedRevisions, CallerCount};
 use crate::callers::counts::CallerCounts;
@@ -101,13 +101,19 @@ struct Table {
     acked: AckedRevisions,
     /// An index of callers with in-flight requests, by service.
     with_in_flight: BTreeSet<(ServiceName, ConnectionId)>,
-    /// Each group's long-running request count from the latest Envoy export, and when it arrived.
-    long_requests: BTreeMap<ServiceName, BTreeMap<GroupName, (u64, Duration)>>,
-    /// Callers that have ever rejected an update, so that `count_of` doesn't need to scan all
+    /// Each group's long-running request count from the latest Envoy export.
+    long_requests: BTreeMap<ServiceName, BTreeMap<GroupName, LongRequests>>,
+    /// Callers that have ever rejected an update, so that `count_acks` doesn't need to scan all
     /// callers.
     nacking_connections: BTreeSet<ConnectionId>,
     /// Total updates rejected since startup.
     nacks: u64,
+}
+
+/// Caller counts, with a version that increments whenever they change.
+pub(super) struct VersionedCounts {
+    pub(super) version: u64,
+    pub(super) counts: CallerCounts,
 }
 
 /// A process's latest ack across all of its streams.
@@ -143,22 +149,24 @@ impl Table {
     /// Removes callers whose streams broke at least [`RECONNECT_GRACE`] ago. Does nothing before
     /// `retain_broken_until`.
     fn prune_broken(&mut self, now: Duration) {
+        if now < self.retain_broken_until {
+            return;
+        }
+
         while let Some(oldest) = self.broken_streams.front()
             && now.saturating_sub(oldest.broke_at) >= RECONNECT_GRACE
-            && now >= self.retain_broken_until
-            && let Some(BrokenStream {
-                connection,
-                identity,
-                ..
-            }) = self.broken_streams.pop_front()
+            && let Some(stream) = self.broken_streams.pop_front()
         {
-            if let Some(caller) = self.broken.remove(&connection) {
-                let entries = self.broken_entries.remove(&identity).unwrap_or_default();
+            if let Some(caller) = self.broken.remove(&stream.connection) {
+                let entries = self
+                    .broken_entries
+                    .remove(&stream.identity)
+                    .unwrap_or_default();
                 if entries > caller.entry_count() {
                     self.broken_entries
-                        .insert(identity, entries - caller.entry_count());
+                        .insert(stream.identity, entries - caller.entry_count());
                 }
-                self.remove_from_indexes(connection, &caller);
+                self.remove_from_indexes(stream.connection, &caller);
             }
         }
     }
@@ -320,7 +328,7 @@ impl ConnectedCallers {
 
     /// Counts a service's callers and how many have acknowledged `revision`. Disconnected callers
     /// are included for [`RECONNECT_GRACE`].
-    pub fn count_of(&self, now: Duration, service: &ServiceName, revision: u64) -> CallerCount {
+    pub fn count_acks(&self, now: Duration, service: &ServiceName, revision: u64) -> CallerCount {
         let mut table = self.lock();
         table.prune_broken(now);
 
@@ -580,10 +588,17 @@ impl ConnectedCallers {
         self.lock().callers.len()
     }
 
-    /// Returns the caller counts, with a version that increments whenever they change.
-    pub fn counts(&self) -> (u64, CallerCounts) {
+    /// Returns the caller counts by service and origin.
+    pub fn counts(&self) -> CallerCounts {
+        self.lock().counts.clone()
+    }
+
+    pub(super) fn versioned_counts(&self) -> VersionedCounts {
         let table = self.lock();
-        (table.counts_version, table.counts.clone())
+        VersionedCounts {
+            version: table.counts_version,
+            counts: table.counts.clone(),
+        }
     }
 
     fn notify(&self) {

@@ -20,7 +20,13 @@ pub(crate) struct Hosts(HashMap<IpAddr, Option<CallerService>>);
 
 /// A lazily built, periodically expiring host index.
 #[derive(Debug, Default)]
-pub(crate) struct HostsCache(Mutex<Option<(Instant, Arc<Hosts>)>>);
+pub(crate) struct HostsCache(Mutex<Option<CachedHosts>>);
+
+#[derive(Debug)]
+struct CachedHosts {
+    hosts: Arc<Hosts>,
+    valid_until: Instant,
+}
 
 impl Hosts {
     fn new(registry: &Registry) -> Hosts {
@@ -34,9 +40,9 @@ impl Hosts {
                     service: service.name().clone(),
                     group: Some(instance.group().clone()),
                 });
-                let known = hosts.entry(address.ip()).or_insert_with(|| release.clone());
-                if *known != release {
-                    *known = None;
+                let entry = hosts.entry(address.ip()).or_insert_with(|| release.clone());
+                if *entry != release {
+                    *entry = None;
                 }
             }
         }
@@ -53,13 +59,16 @@ impl HostsCache {
     pub(crate) fn get(&self, registry: impl FnOnce() -> Registry) -> Arc<Hosts> {
         let mut cached = self.0.lock();
         let now = Instant::now();
-        cached.take_if(|(valid_until, _)| *valid_until <= now);
+        cached.take_if(|entry| entry.valid_until <= now);
 
-        let (_, hosts) = cached.get_or_insert_with(|| {
+        let entry = cached.get_or_insert_with(|| {
             let hosts = Arc::new(Hosts::new(&registry()));
             let valid_for = CACHE_TTL_MIN.max(now.elapsed() * CACHE_TTL_FACTOR);
-            (now + valid_for, hosts)
+            CachedHosts {
+                hosts,
+                valid_until: now + valid_for,
+            }
         });
-        Arc::clone(hosts)
+        Arc::clone(&entry.hosts)
     }
 }

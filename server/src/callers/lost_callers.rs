@@ -194,8 +194,8 @@ impl LostCallers {
         let replicas: BTreeSet<ReplicaId> =
             results.keys().chain(self.running.keys()).copied().collect();
         for replica in replicas {
-            let before = self.running.get(&replica);
-            let run = before.map(|before| before.run);
+            let last_poll = self.running.get(&replica);
+            let run = last_poll.map(|last_poll| last_poll.run);
             let is_same_run = matches!(
                 results.get(&replica),
                 Some(PollResult::Running { run: new, .. }) if run.is_none_or(|old| old == *new)
@@ -204,7 +204,7 @@ impl LostCallers {
                 continue;
             }
 
-            let counts = before.map(|before| self.cluster_totals(replica, &before.counts));
+            let counts = last_poll.map(|last_poll| self.cluster_totals(replica, &last_poll.counts));
             let outage = Outage {
                 run,
                 // A replica missing from `results` was removed from the cluster. It closes its own
@@ -245,13 +245,13 @@ impl LostCallers {
     /// This counts each caller once, no matter how often it retries or which replica accepts it.
     fn update_shed_counts(&mut self, now: Duration) {
         for cause in [Cause::Shed, Cause::ShedXds] {
-            let since = self
-                .losses
-                .get(&(self.local_id, cause))
-                .map(|shed| shed.since);
-            let Some(since) = since.filter(|since| now < *since + CLIENT_RECONNECT_WINDOW) else {
+            let Some(shed) = self.losses.get(&(self.local_id, cause)) else {
                 continue;
             };
+            let since = shed.since;
+            if now >= since + CLIENT_RECONNECT_WINDOW {
+                continue;
+            }
 
             let mut peak_counts = CallerCounts::default();
             for replica in self.running.values() {
@@ -290,10 +290,10 @@ impl LostCallers {
     /// Returns cluster-wide totals for the services and origins in one replica's `counts`.
     fn cluster_totals(&self, replica: ReplicaId, counts: &CallerCounts) -> CallerCounts {
         let mut sum = counts.clone();
-        for (_, other) in self.running.iter().filter(|(id, _)| **id != replica) {
+        for (_, peer) in self.running.iter().filter(|(id, _)| **id != replica) {
             for (service, origin, _) in counts.iter() {
-                let more = other.counts.get(service, origin);
-                sum.update(service, origin, |count| count.saturating_add(more));
+                let peer_count = peer.counts.get(service, origin);
+                sum.update(service, origin, |count| count.saturating_add(peer_count));
             }
         }
         sum
@@ -313,12 +313,12 @@ impl LostCallers {
             .outages
             .keys()
             .map(|replica| self.outage(now, *replica));
-        let others = self
+        let past_losses = self
             .losses
             .iter()
             .map(|((replica, cause), expected)| expected.to_loss(now, *replica, *cause));
         outages
-            .chain(others)
+            .chain(past_losses)
             .filter(|loss| !loss.is_expired())
             .collect()
     }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use trimtab_proto::internal::v1::{Failure, HeartbeatRequest, HeartbeatResponse};
 use trimtab_registry::replica::ReplicaId;
 
-use crate::callers::connected::{ConnectedCallers, Protocol};
+use crate::callers::connected::{ConnectedCallers, Protocol, VersionedCounts};
 use crate::callers::counts::CallerCounts;
 use crate::callers::lost_callers::{LostCallers, PollResult};
 use crate::callers::wait_after_loss::{CLIENT_RECONNECT_WINDOW, Cause, Loss};
@@ -71,9 +71,9 @@ impl Poller {
             // Otherwise, a caller that just failed over to this replica could be counted twice:
             // once locally, and once in the failed replica's last heartbeat.
             let counted_at = Instant::now();
-            let (_, counts) = self.callers.counts();
+            let counts = self.callers.counts();
             let awaits_heartbeat = |peer: &PeerState| {
-                peer.reach == Reachability::Responsive && peer.last_response_at < counted_at
+                peer.reachability == Reachability::Responsive && peer.last_response_at < counted_at
             };
             drop(
                 table
@@ -112,11 +112,11 @@ impl Poller {
         for id in peer_ids {
             let peer = table.get(&id)?;
             let last = &peer.last;
-            if peer.reach == Reachability::Responsive {
+            if peer.reachability == Reachability::Responsive {
                 quorum.extend(last.quorum.iter().copied().map(ReplicaId));
             }
 
-            let result = match peer.reach {
+            let result = match peer.reachability {
                 Reachability::Unresponsive => PollResult::Unresponsive,
                 Reachability::Exited => PollResult::Stopped,
                 Reachability::Responsive if last.is_stopping => PollResult::Stopped,
@@ -142,12 +142,12 @@ impl Poller {
 
     /// Builds the caller-related fields of a heartbeat response.
     pub fn handle_heartbeat(&self, request: &HeartbeatRequest) -> HeartbeatResponse {
-        let (version, counts) = self.callers.counts();
-        let is_known = (request.known_run, request.known_version) == (self.run, version);
+        let VersionedCounts { version, counts } = self.callers.versioned_counts();
+        let peer_has_counts = request.known_run == self.run && request.known_version == version;
         HeartbeatResponse {
             run: self.run,
             version,
-            counts: if is_known {
+            counts: if peer_has_counts {
                 Vec::new()
             } else {
                 counts.to_messages()
@@ -189,14 +189,14 @@ impl Poller {
 
     /// Records all local callers as lost. Must be called before their streams are closed.
     pub fn record_shutdown(&self) {
-        let (_, counts) = self.callers.counts();
+        let counts = self.callers.counts();
         self.lock_lost_callers()
             .record_local(self.now(), Cause::Stopped, &counts);
     }
 
     /// Records that the xDS port is closing. Must be called before the xDS streams are closed.
     pub fn on_xds_port_closing(&self) {
-        let (_, counts) = self.callers.counts();
+        let counts = self.callers.counts();
         self.lock_lost_callers()
             .record_local(self.now(), Cause::XdsPortClosed, &counts);
     }
@@ -206,7 +206,7 @@ impl Poller {
         // Clone the state to avoid holding the lock while summing many counts.
         let lost = self.lock_lost_callers().clone();
         let now = self.now();
-        let (_, counts) = self.callers.counts();
+        let counts = self.callers.counts();
         lost.losses_to_persist(now, &counts)
     }
 

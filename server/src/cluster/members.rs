@@ -21,7 +21,8 @@ use crate::cluster::Cluster;
 use crate::errors::from_invalid;
 use crate::raft::conf_change::{Change, ChangeError};
 use crate::raft::error::ProposeError;
-use crate::raft::membership::{Member, Record};
+use crate::raft::handle::members::ChangeOutcome;
+use crate::raft::membership::{Contact, Record};
 use crate::raft::transport::identify_at;
 use crate::wall_clock;
 
@@ -57,81 +58,81 @@ impl Cluster {
     /// Adds a replica as a learner.
     pub(crate) async fn add_replica(
         self: &Arc<Self>,
-        client: Requester,
+        requester: Requester,
         request: AddReplicaRequest,
     ) -> Result<AddReplicaResponse, Status> {
         let forward =
             |mut leader: Leader, request| async move { leader.add_replica(request).await };
-        run_on_leader(self, client, request, add, forward).await
+        run_on_leader(self, requester, request, add, forward).await
     }
 
     /// Promotes a learner to a voter.
     pub(crate) async fn promote_replica(
         self: &Arc<Self>,
-        client: Requester,
+        requester: Requester,
         request: PromoteReplicaRequest,
     ) -> Result<PromoteReplicaResponse, Status> {
         let forward =
             |mut leader: Leader, request| async move { leader.promote_replica(request).await };
-        run_on_leader(self, client, request, promote, forward).await
+        run_on_leader(self, requester, request, promote, forward).await
     }
 
     /// Removes a replica permanently.
     pub(crate) async fn remove_replica(
         self: &Arc<Self>,
-        client: Requester,
+        requester: Requester,
         request: RemoveReplicaRequest,
     ) -> Result<RemoveReplicaResponse, Status> {
         let forward =
             |mut leader: Leader, request| async move { leader.remove_replica(request).await };
-        run_on_leader(self, client, request, remove, forward).await
+        run_on_leader(self, requester, request, remove, forward).await
     }
 
     /// Readmits a replica that lost its data, as a learner.
     pub(crate) async fn readmit_replica(
         self: &Arc<Self>,
-        client: Requester,
+        requester: Requester,
         request: ReadmitReplicaRequest,
     ) -> Result<ReadmitReplicaResponse, Status> {
         let forward =
             |mut leader: Leader, request| async move { leader.readmit_replica(request).await };
-        run_on_leader(self, client, request, readmit::readmit, forward).await
+        run_on_leader(self, requester, request, readmit::readmit, forward).await
     }
 
     /// Transfers leadership to another replica.
     pub(crate) async fn transfer_leadership(
         self: &Arc<Self>,
-        client: Requester,
+        requester: Requester,
         request: TransferLeadershipRequest,
     ) -> Result<TransferLeadershipResponse, Status> {
         let forward =
             |mut leader: Leader, request| async move { leader.transfer_leadership(request).await };
         let execute = |cluster, request, _| transfer_leadership(cluster, request);
-        run_on_leader(self, client, request, execute, forward).await
+        run_on_leader(self, requester, request, execute, forward).await
     }
 }
 
 /// Runs `execute` if this replica is the leader, or sends the request to the leader with `forward`.
-async fn run_on_leader<Q: Clone, A, E, F>(
+async fn run_on_leader<Req: Clone, Rsp, E, F>(
     cluster: &Arc<Cluster>,
-    client: Requester,
-    request: Q,
-    execute: impl Fn(Arc<Cluster>, Q, Identity) -> E,
-    forward: impl Fn(Leader, Request<Q>) -> F,
-) -> Result<A, Status>
+    requester: Requester,
+    request: Req,
+    execute: impl Fn(Arc<Cluster>, Req, Identity) -> E,
+    forward: impl Fn(Leader, Request<Req>) -> F,
+) -> Result<Rsp, Status>
 where
-    E: Future<Output = Result<A, Status>>,
-    F: Future<Output = Result<Response<A>, Status>>,
+    E: Future<Output = Result<Rsp, Status>>,
+    F: Future<Output = Result<Response<Rsp>, Status>>,
 {
     let deadline = Instant::now() + LEADER_TIMEOUT;
     loop {
         let leader = cluster.raft.status().borrow().leader();
         let result = match leader {
             Some(id) if id == cluster.id => {
-                execute(cluster.clone(), request.clone(), client.identity.clone()).await
+                execute(cluster.clone(), request.clone(), requester.identity.clone()).await
             }
-            Some(id) if !client.is_forwarded => {
-                forward_to(cluster, id, request.clone(), &client.identity, &forward).await
+            Some(id) if !requester.is_forwarded => {
+                forward_to(cluster, id, request.clone(), &requester.identity, &forward).await
             }
             Some(_) | None => Err(no_leader_error(cluster)),
         };
@@ -142,7 +143,8 @@ where
 
         // UNAVAILABLE means nothing changed, so retrying is safe. If another replica forwarded this
         // request, let that replica retry, because we can't forward it again to the next leader.
-        if error.code() != Code::Unavailable || client.is_forwarded || Instant::now() >= deadline {
+        if error.code() != Code::Unavailable || requester.is_forwarded || Instant::now() >= deadline
+        {
             return Err(error);
         }
         sleep(RETRY_INTERVAL).await;
@@ -157,15 +159,15 @@ fn no_leader_error(cluster: &Cluster) -> Status {
     ))
 }
 
-async fn forward_to<Q, A, F>(
+async fn forward_to<Req, Rsp, F>(
     cluster: &Cluster,
     leader: ReplicaId,
-    request: Q,
+    request: Req,
     identity: &Identity,
-    forward: impl Fn(Leader, Request<Q>) -> F,
-) -> Result<A, Status>
+    forward: impl Fn(Leader, Request<Req>) -> F,
+) -> Result<Rsp, Status>
 where
-    F: Future<Output = Result<Response<A>, Status>>,
+    F: Future<Output = Result<Response<Rsp>, Status>>,
 {
     let channel = cluster
         .peers
@@ -219,7 +221,7 @@ async fn change_members(
             .change_members(change.clone(), record.clone())
             .await
         {
-            Ok(changed) => return Ok(changed),
+            Ok(outcome) => return Ok(outcome == ChangeOutcome::Applied),
             Err(error) => error,
         };
 
@@ -238,7 +240,7 @@ async fn change_members(
     }
 }
 
-fn members(cluster: &Cluster) -> Option<Members> {
+fn current_members(cluster: &Cluster) -> Option<Members> {
     let status = cluster.raft.status();
     let roles = &status.borrow().members.roles;
     Some(Members {
@@ -262,7 +264,7 @@ async fn add(
         id: id.0,
         address,
         changed,
-        members: members(&cluster),
+        members: current_members(&cluster),
     })
 }
 
@@ -270,7 +272,7 @@ async fn add(
 async fn identify_new_replica(
     cluster: &Cluster,
     address: &str,
-) -> Result<(ReplicaId, Member), Status> {
+) -> Result<(ReplicaId, Contact), Status> {
     let local = cluster.peers.local();
     let identify = |at: String| async move {
         let response = identify_at(
@@ -289,51 +291,51 @@ async fn identify_new_replica(
         })
     };
 
-    let found = identify(address.to_owned()).await?;
-    let id = ReplicaId(found.replica_id);
-    if found.cluster_id != 0 && found.cluster_id != local.cluster_id {
+    let candidate = identify(address.to_owned()).await?;
+    let id = ReplicaId(candidate.replica_id);
+    if candidate.cluster_id != 0 && candidate.cluster_id != local.cluster_id {
         return Err(Status::failed_precondition(format!(
             "replica {id} at {address} belongs to another cluster ({:016x}); restart it with \
              --join and an empty data directory",
-            found.cluster_id
+            candidate.cluster_id
         )));
     }
 
     let cluster_version = cluster.raft.registry().cluster_version();
-    if found.cluster_version < cluster_version {
+    if candidate.cluster_version < cluster_version {
         return Err(Status::failed_precondition(format!(
             "replica {id} at {address} supports cluster versions up to {}, but the cluster is at \
              version {cluster_version}; upgrade it to the release shown by `trimtab cluster \
              status`",
-            found.cluster_version
+            candidate.cluster_version
         )));
     }
 
-    if !found.initial_members.is_empty() {
+    if !candidate.initial_members.is_empty() {
         return Err(Status::failed_precondition(format!(
             "replica {id} at {address} is waiting to create its own cluster with replicas {:?}. \
              If it only just started, retry the command. Otherwise, restart it with --join \
              instead of --peers",
-            found.initial_members
+            candidate.initial_members
         )));
     }
 
     // Peers will dial the advertised address rather than the one in the request, so verify that it
     // reaches the same replica.
-    if found.address != address {
-        let at_advertised = identify(found.address.clone()).await;
-        if !at_advertised.is_ok_and(|response| response.disk_id == found.disk_id) {
+    if candidate.address != address {
+        let at_advertised = identify(candidate.address.clone()).await;
+        if !at_advertised.is_ok_and(|response| response.disk_id == candidate.disk_id) {
             return Err(Status::failed_precondition(format!(
                 "replica {id} at {address} is unreachable at its advertised address {}; set \
                  --advertise to an address that all replicas and callers can reach",
-                found.address
+                candidate.address
             )));
         }
     }
 
-    let member = Member {
-        address: found.address,
-        disk_id: found.disk_id,
+    let member = Contact {
+        address: candidate.address,
+        disk_id: candidate.disk_id,
     };
     Ok((id, member))
 }
@@ -368,7 +370,7 @@ async fn promote(
     Ok(PromoteReplicaResponse {
         id: request.id,
         changed,
-        members: members(&cluster),
+        members: current_members(&cluster),
     })
 }
 
@@ -382,8 +384,8 @@ async fn remove(
 
     // The leader can't remove itself, so step down and let its successor make the change. The last
     // voter has no successor, and falls through to be rejected below.
-    let is_last = cluster.raft.status().borrow().members.voters().eq([id]);
-    if id == cluster.id && !is_last {
+    let is_last_voter = cluster.raft.status().borrow().members.voters().eq([id]);
+    if id == cluster.id && !is_last_voter {
         return Err(step_down(&cluster).await);
     }
 
@@ -402,7 +404,7 @@ async fn remove(
     Ok(RemoveReplicaResponse {
         id: request.id,
         changed,
-        members: members(&cluster),
+        members: current_members(&cluster),
     })
 }
 
@@ -424,8 +426,8 @@ async fn check_not_superseded(
         .cluster_changes()
         .any(|change| change.revision.0 > started_at_revision);
     if has_changed && members.membership.get(id).is_some() {
-        let what = format!("remove replica {id}");
-        return Err(ProposeError::Rejected(Rejection::Overtaken { description: what }).into());
+        let description = format!("remove replica {id}");
+        return Err(ProposeError::Rejected(Rejection::Overtaken { description }).into());
     }
     Ok(())
 }

@@ -11,6 +11,13 @@ use trimtab_registry::state::Registry;
 
 use super::Cluster;
 
+#[derive(Debug, PartialEq)]
+enum Comparison {
+    Matching,
+    Diverged,
+    Inconclusive,
+}
+
 /// Keeps [`Cluster::diverged_peers`] up to date.
 pub(super) async fn compare(cluster: Arc<Cluster>) {
     let mut table = cluster.peers.table();
@@ -21,30 +28,42 @@ pub(super) async fn compare(cluster: Arc<Cluster>) {
         let mut diverged = cluster.diverged_peers.lock();
         diverged.retain(|id| peers.contains_key(id));
         for (id, peer) in peers {
-            match outcomes_match(&registry, &peer.last) {
-                Some(true) => {
+            match compare_hashes(&registry, &peer.last) {
+                Comparison::Matching => {
                     diverged.remove(&id);
                 }
-                Some(false) if diverged.insert(id) => {
-                    tracing::error!(
-                        peer = id.0,
-                        "replicas applied the same log with different results"
-                    );
+                Comparison::Diverged => {
+                    let is_new = diverged.insert(id);
+                    if is_new {
+                        tracing::error!(
+                            peer = id.0,
+                            "replicas applied the same log with different results"
+                        );
+                    }
                 }
-                Some(false) | None => {}
+                Comparison::Inconclusive => {}
             }
         }
     }
 }
 
-/// Returns whether a peer's outcome hashes match ours, or `None` if that can't be determined.
+/// Compares a peer's outcome hashes with ours.
 ///
 /// A matching checkpoint alone is inconclusive, because the replicas may have diverged after it.
-fn outcomes_match(registry: &Registry, peer: &HeartbeatResponse) -> Option<bool> {
-    let [latest, checkpoint] = registry
-        .outcome_hashes()
-        .map(|local| Some(*peer.outcome_hashes.get(&local.index)? == local.hash));
-    latest.or(checkpoint.filter(|matches| !matches))
+fn compare_hashes(registry: &Registry, peer: &HeartbeatResponse) -> Comparison {
+    let [latest, checkpoint] = registry.outcome_hashes();
+    if let Some(hash) = peer.outcome_hashes.get(&latest.index) {
+        return if *hash == latest.hash {
+            Comparison::Matching
+        } else {
+            Comparison::Diverged
+        };
+    }
+
+    match peer.outcome_hashes.get(&checkpoint.index) {
+        Some(hash) if *hash != checkpoint.hash => Comparison::Diverged,
+        Some(_) | None => Comparison::Inconclusive,
+    }
 }
 
 #[cfg(test)]
@@ -68,12 +87,12 @@ mod tests {
         };
 
         for (local_index, id, peer_index, expected) in [
-            (5, "a", 5, Some(true)),
-            (5, "b", 5, Some(false)),
-            (5, "b", 6, None),
-            (1_030, "a", 1_040, None),
-            (1_030, "b", 1_040, Some(false)),
-            (1_023, "a", 1_024, Some(true)),
+            (5, "a", 5, Comparison::Matching),
+            (5, "b", 5, Comparison::Diverged),
+            (5, "b", 6, Comparison::Inconclusive),
+            (1_030, "a", 1_040, Comparison::Inconclusive),
+            (1_030, "b", 1_040, Comparison::Diverged),
+            (1_023, "a", 1_024, Comparison::Matching),
         ] {
             let peer = HeartbeatResponse {
                 outcome_hashes: replica(id, peer_index)
@@ -82,7 +101,7 @@ mod tests {
                     .into(),
                 ..HeartbeatResponse::default()
             };
-            assert_eq!(outcomes_match(&replica("a", local_index), &peer), expected);
+            assert_eq!(compare_hashes(&replica("a", local_index), &peer), expected);
         }
     }
 }

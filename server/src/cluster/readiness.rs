@@ -47,8 +47,9 @@ impl Cluster {
         // the real one is still running, so record it. There are two exceptions. If this registry
         // replaces a lost one, instances keep sending the old ID until they have moved over. If
         // this cluster has several members, it must have been created on purpose.
-        let is_lost = self.warmup_remaining().is_some() || expected_id == self.restored_from();
-        if !is_lost && self.peers.ids().is_empty() {
+        let replaces_lost_registry =
+            self.warmup_remaining().is_some() || expected_id == self.restored_from();
+        if !replaces_lost_registry && self.peers.ids().is_empty() {
             self.other_clusters
                 .record_request(expected_id, client.name_and_address());
         }
@@ -153,7 +154,7 @@ impl Cluster {
             return Err(Status::unavailable(reason));
         }
         if !health.has_caught_up {
-            return Err(self.not_caught_up());
+            return Err(self.not_caught_up_error());
         }
         Err(Status::unavailable(format!(
             "replica {} is failing to receive or persist the latest changes; use another \
@@ -171,10 +172,10 @@ impl Cluster {
         if self.raft.status().borrow().caught_up {
             return Ok(());
         }
-        Err(self.not_caught_up())
+        Err(self.not_caught_up_error())
     }
 
-    fn not_caught_up(&self) -> Status {
+    fn not_caught_up_error(&self) -> Status {
         Status::unavailable(format!(
             "replica {} has not caught up since it started; use another replica or retry shortly",
             self.id

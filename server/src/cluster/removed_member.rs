@@ -31,15 +31,15 @@ pub(crate) async fn watch_for_removal(cluster: Arc<Cluster>) {
     let handle = &cluster.raft;
     let mut status = handle.status();
     let started = Instant::now();
-    let mut removal = RemovalConfirmations::default();
+    let mut confirmations = RemovalConfirmations::default();
 
     while wait_for_possible_removal(&mut status, handle).await {
-        for response in identify_all(&cluster.peers, &removal).await {
+        for response in identify_all(&cluster.peers, &confirmations).await {
             if response.removed && response.cluster_id == handle.cluster_id() {
-                removal.record(to_removal_notice(response), started.elapsed());
+                confirmations.record(to_removal_notice(response), started.elapsed());
             }
         }
-        if removal.may_stop(started.elapsed()) {
+        if confirmations.may_stop(started.elapsed()) {
             handle.stop_after_removal();
         }
 
@@ -65,10 +65,13 @@ async fn wait_for_possible_removal(
 }
 
 /// Sends `Identify` to every known member and to the voters listed in the most up-to-date response.
-async fn identify_all(peers: &Peers, removal: &RemovalConfirmations) -> Vec<IdentifyResponse> {
+async fn identify_all(
+    peers: &Peers,
+    confirmations: &RemovalConfirmations,
+) -> Vec<IdentifyResponse> {
     let local = peers.local();
     let ids = peers.ids();
-    let others = removal
+    let voter_requests = confirmations
         .voters()
         .iter()
         .filter(|(id, _)| **id != local.id && !ids.contains(id))
@@ -76,11 +79,15 @@ async fn identify_all(peers: &Peers, removal: &RemovalConfirmations) -> Vec<Iden
             identify_at(&local.dialer, address, *id, local.id, local.contact.disk_id)
         });
 
-    let (known, others) = tokio::join!(
+    let (member_responses, voter_responses) = tokio::join!(
         join_all(ids.iter().map(|id| peers.identify(*id))),
-        join_all(others)
+        join_all(voter_requests)
     );
-    known.into_iter().chain(others).flatten().collect()
+    member_responses
+        .into_iter()
+        .chain(voter_responses)
+        .flatten()
+        .collect()
 }
 
 fn to_removal_notice(response: IdentifyResponse) -> RemovalNotice {

@@ -52,8 +52,8 @@ impl Quota {
 
         let registry = registry();
         let service = registry.service(service);
-        let is_known = service.is_some_and(|service| service.group(group).is_some());
-        if is_known || self.estimate_bytes(snapshot, &registry) < QUOTA_BYTES {
+        let group_exists = service.is_some_and(|service| service.group(group).is_some());
+        if group_exists || self.estimate_bytes(snapshot, &registry) < QUOTA_BYTES {
             return None;
         }
 
@@ -74,7 +74,7 @@ impl Quota {
 
         let mut baseline = self.baseline.lock();
         let baseline_records = match *baseline {
-            Some(known) if known.snapshot_index == snapshot.index => known.records,
+            Some(previous) if previous.snapshot_index == snapshot.index => previous.records,
             _ => records,
         };
         *baseline = Some(Baseline {

@@ -27,21 +27,24 @@ fn insert_peer(
     id: &str,
     address: &str,
 ) -> Result<(), ConfigError> {
-    let number = id
+    let replica_id = id
         .parse::<ReplicaId>()
         .ok()
         .filter(|id| *id > ReplicaId::NONE)
         .ok_or_else(|| invalid("--peers", id, "replica IDs must be positive integers"))?;
     check_address("--peers", address)?;
 
-    if let Some((other, _)) = peers.iter().find(|(_, known)| known.as_str() == address) {
+    if let Some((other_id, _)) = peers
+        .iter()
+        .find(|(_, peer_address)| peer_address.as_str() == address)
+    {
         return Err(invalid(
             "--peers",
             address,
-            format!("already used by replica {other}"),
+            format!("already used by replica {other_id}"),
         ));
     }
-    if peers.insert(number, address.to_owned()).is_some() {
+    if peers.insert(replica_id, address.to_owned()).is_some() {
         return Err(invalid("--peers", id, "duplicate replica ID"));
     }
     Ok(())

@@ -57,7 +57,7 @@ impl PrometheusSettings {
             )),
             (Some(url), Some(file)) => Ok(Self {
                 url: query_url(url)?,
-                queries: read(file)?,
+                queries: read_queries(file)?,
             }),
         }
     }
@@ -78,7 +78,7 @@ fn redact_url(url: &str) -> &str {
     url.split('?').next().unwrap_or(url)
 }
 
-fn read(path: &Path) -> Result<Queries, ConfigError> {
+fn read_queries(path: &Path) -> Result<Queries, ConfigError> {
     let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
         path: path.to_owned(),
         source,
@@ -90,7 +90,7 @@ fn read(path: &Path) -> Result<Queries, ConfigError> {
         })?;
 
     let queries = entries.into_iter().map(|(name, entry)| {
-        let query = parse(&name, &entry)
+        let query = parse_entry(&name, &entry)
             .map_err(|rule| invalid("--queries entry", &name, rule.to_string()))?;
         Ok((name, query))
     });
@@ -108,7 +108,7 @@ enum EntryError {
     Query(#[from] InvalidQuery),
 }
 
-fn parse(name: &str, entry: &Entry) -> Result<Query, EntryError> {
+fn parse_entry(name: &str, entry: &Entry) -> Result<Query, EntryError> {
     // Reuse group name validation, which ensures that a name is safe to print and easy to type in a
     // shell.
     GroupName::parse(name).map_err(EntryError::Name)?;

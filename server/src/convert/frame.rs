@@ -16,7 +16,7 @@ pub(crate) fn frame(message: &impl Message) -> Bytes {
 }
 
 /// Appends an encoded field to a framed message.
-pub(crate) fn frame_with(framed: &Bytes, field: &[u8]) -> Bytes {
+pub(crate) fn append_to_frame(framed: &Bytes, field: &[u8]) -> Bytes {
     let message = framed.get(FRAME_HEADER_BYTES..).unwrap_or_default();
     let mut bytes = frame_header(message.len() + field.len());
     bytes.put_slice(message);

@@ -117,7 +117,7 @@ pub(crate) fn parse_register(
         .map(|route| parse_reported_route(route, at))
         .transpose()?;
 
-    let first = Register {
+    let register = Register {
         service,
         instance: spec,
         ttl,
@@ -125,7 +125,10 @@ pub(crate) fn parse_register(
         known_route: known_route.map(Box::new),
         started: request.started_at_revision.map(Revision),
     };
-    Ok(RegisterBatch { first, others })
+    Ok(RegisterBatch {
+        first: register,
+        others,
+    })
 }
 
 /// Parses a service name in a request that could create the service.

@@ -187,24 +187,27 @@ fn check_bake(wire: &v1::RolloutPlan) -> Result<(), Invalid> {
 /// and newlines.
 fn printable_tail(text: &str) -> String {
     // Advance to the next character boundary to avoid splitting a UTF-8 sequence.
-    let mut starts = text.len().saturating_sub(CHECK_OUTPUT_BYTES_MAX)..=text.len();
-    let end = starts
-        .find_map(|start| text.get(start..))
-        .unwrap_or_default()
-        .replace('\t', " ");
-    end.chars()
+    let mut start = text.len().saturating_sub(CHECK_OUTPUT_BYTES_MAX);
+    while !text.is_char_boundary(start) {
+        start += 1;
+    }
+
+    text[start..]
+        .replace('\t', " ")
+        .chars()
         .filter(|character| *character == '\n' || is_printable(*character))
         .collect()
 }
 
 /// Converts a duration to whole seconds, rounded up.
 fn parse_seconds(field: &str, wire: Option<prost_types::Duration>) -> Result<Option<u32>, Invalid> {
-    let parse = |wire| {
-        let time = trimtab_proto::duration::parse(&wire)
-            .ok_or_else(|| Invalid::new(field, wire, "must not be negative"))?;
-        Ok(u32::try_from(time.as_nanos().div_ceil(1_000_000_000)).unwrap_or(u32::MAX))
+    let Some(wire) = wire else {
+        return Ok(None);
     };
-    wire.map(parse).transpose()
+    let time = trimtab_proto::duration::parse(&wire)
+        .ok_or_else(|| Invalid::new(field, wire, "must not be negative"))?;
+    let seconds = time.as_nanos().div_ceil(1_000_000_000);
+    Ok(Some(u32::try_from(seconds).unwrap_or(u32::MAX)))
 }
 
 fn unknown_value_error(field: &str, number: i32) -> Invalid {

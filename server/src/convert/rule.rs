@@ -11,8 +11,8 @@ pub(super) fn rules(rules: &Rules) -> Vec<v1::Rule> {
 
 fn rule(rule: &Rule) -> v1::Rule {
     let condition = match &rule.condition {
-        Condition::Header(name, value) => v1::rule::Condition::Header(named(name, value)),
-        Condition::Cookie(name, value) => v1::rule::Condition::Cookie(named(name, value)),
+        Condition::Header(name, value) => v1::rule::Condition::Header(to_named_value(name, value)),
+        Condition::Cookie(name, value) => v1::rule::Condition::Cookie(to_named_value(name, value)),
         Condition::PathPrefix(prefix) => v1::rule::Condition::PathPrefix(prefix.clone()),
     };
     v1::Rule {
@@ -22,7 +22,7 @@ fn rule(rule: &Rule) -> v1::Rule {
     }
 }
 
-fn named(name: &str, value: &ValueMatch) -> v1::NamedValue {
+fn to_named_value(name: &str, value: &ValueMatch) -> v1::NamedValue {
     v1::NamedValue {
         name: name.to_owned(),
         value: Some(match value {

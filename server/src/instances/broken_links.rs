@@ -76,7 +76,11 @@ fn removal_command(service: &Service, link: &SourceName, term: u64) -> Option<Sy
         && service
             .instances()
             .any(|instance| !instance.group().is_remote() && instance.status() == Status::Ready);
-    is_served_locally.then(|| SyncInstances {
+    if !is_served_locally {
+        return None;
+    }
+
+    Some(SyncInstances {
         term,
         source: link.clone(),
         service: service.name().clone(),

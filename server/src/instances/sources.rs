@@ -54,8 +54,14 @@ struct Stream {
     healthy_at: Option<Instant>,
     /// The error in the latest heartbeat, or an empty string if the stream is healthy.
     problem: String,
-    /// The watched namespaces, each with its read failure, if any.
-    namespaces: BTreeMap<Namespace, Option<ReadFailure>>,
+    /// The watched namespaces.
+    namespaces: BTreeMap<Namespace, NamespaceState>,
+}
+
+#[derive(Debug)]
+enum NamespaceState {
+    Synced,
+    Unreadable(ReadFailure),
 }
 
 /// Why a stream cannot read a namespace, and since when.
@@ -70,6 +76,13 @@ pub(crate) struct StreamKey {
     pub(crate) source: SourceName,
     pub(crate) term: u64,
     id: u64,
+}
+
+/// Whether a stream may write.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum StreamRole {
+    Active,
+    Standby,
 }
 
 /// Why a stream was closed.
@@ -136,14 +149,13 @@ impl SourceStreams {
         let _ = self.with_source(key, |source| source.streams.remove(&key.id));
     }
 
-    /// Records a heartbeat and returns whether the stream is active. An empty `problem` means
-    /// healthy.
+    /// Records a heartbeat and returns the stream's role. An empty `problem` means healthy.
     pub(crate) fn heartbeat(
         &self,
         now: Instant,
         key: &StreamKey,
         problem: String,
-    ) -> Result<bool, CloseReason> {
+    ) -> Result<StreamRole, CloseReason> {
         self.with_source(key, |source| {
             let is_healthy = problem.is_empty();
             if let Some(stream) = source.streams.get_mut(&key.id) {
@@ -155,9 +167,14 @@ impl SourceStreams {
             }
             if is_healthy {
                 source.healthy_at = Some(now);
-                source.take_over(now, key.id);
+                source.try_take_over(now, key.id);
             }
-            source.active == Some(key.id)
+
+            if source.active == Some(key.id) {
+                StreamRole::Active
+            } else {
+                StreamRole::Standby
+            }
         })
     }
 
@@ -180,11 +197,15 @@ impl SourceStreams {
             for (name, problem) in namespaces {
                 // An ongoing failure keeps its start time, even if the message changes.
                 let since = match before.remove(&name) {
-                    Some(Some(failure)) => failure.since,
-                    _ => now,
+                    Some(NamespaceState::Unreadable(failure)) => failure.since,
+                    Some(NamespaceState::Synced) | None => now,
                 };
-                let failure = (!problem.is_empty()).then_some(ReadFailure { problem, since });
-                stream.namespaces.insert(name, failure);
+                let state = if problem.is_empty() {
+                    NamespaceState::Synced
+                } else {
+                    NamespaceState::Unreadable(ReadFailure { problem, since })
+                };
+                stream.namespaces.insert(name, state);
             }
         });
     }
@@ -193,10 +214,12 @@ impl SourceStreams {
     /// remove that namespace's instances.
     pub(crate) fn is_synced(&self, key: &StreamKey, namespace: &Namespace) -> bool {
         let is_synced = |source: &mut Source| {
-            source
-                .streams
-                .get(&key.id)
-                .is_some_and(|stream| matches!(stream.namespaces.get(namespace), Some(None)))
+            source.streams.get(&key.id).is_some_and(|stream| {
+                matches!(
+                    stream.namespaces.get(namespace),
+                    Some(NamespaceState::Synced)
+                )
+            })
         };
         self.with_source(key, is_synced).unwrap_or(false)
     }
@@ -223,8 +246,11 @@ impl SourceStreams {
             name: name.to_string(),
             ..StaleNamespace::default()
         };
-        let unreadable = watched.iter().filter_map(|(name, failure)| {
-            let ReadFailure { problem, since } = failure.clone()?;
+        let unreadable = watched.iter().filter_map(|(name, state)| {
+            let NamespaceState::Unreadable(failure) = state else {
+                return None;
+            };
+            let ReadFailure { problem, since } = failure.clone();
             Some(StaleNamespace {
                 problem,
                 stale_for: Some(convert::duration(now.saturating_duration_since(since))),
@@ -305,12 +331,14 @@ impl Source {
     ///
     /// The replaced stream is closed, because a frozen process could resume and send outdated
     /// instance sets.
-    fn take_over(&mut self, now: Instant, id: u64) {
+    fn try_take_over(&mut self, now: Instant, id: u64) {
         let active = self.active.and_then(|id| self.streams.get(&id));
         let healthy_at = active.and_then(|stream| stream.healthy_at);
-        if healthy_at.is_none_or(|at| now.saturating_duration_since(at) >= TAKEOVER_TIMEOUT)
-            && let Some(replaced) = self.active.replace(id)
-        {
+        if healthy_at.is_some_and(|at| now.saturating_duration_since(at) < TAKEOVER_TIMEOUT) {
+            return;
+        }
+
+        if let Some(replaced) = self.active.replace(id) {
             self.streams.remove(&replaced);
         }
     }
@@ -380,7 +408,7 @@ mod tests {
             second: u64,
             key: &StreamKey,
             problem: &str,
-        ) -> Result<bool, CloseReason> {
+        ) -> Result<StreamRole, CloseReason> {
             (self.streams).heartbeat(self.at(second), key, problem.to_owned())
         }
 
@@ -398,27 +426,36 @@ mod tests {
     fn unresponsive_stream_is_replaced_and_fenced() {
         let leader = Leader::new();
         let (a, b) = (leader.open("a"), leader.open("b"));
-        assert_eq!(leader.heartbeat(0, &a, ""), Ok(true));
-        assert_eq!(leader.heartbeat(9, &b, ""), Ok(false));
+        assert_eq!(leader.heartbeat(0, &a, ""), Ok(StreamRole::Active));
+        assert_eq!(leader.heartbeat(9, &b, ""), Ok(StreamRole::Standby));
         assert!(leader.streams.write_lock(&b).is_err());
-        assert_eq!(leader.heartbeat(10, &b, ""), Ok(true));
+        assert_eq!(leader.heartbeat(10, &b, ""), Ok(StreamRole::Active));
         assert_eq!(leader.heartbeat(11, &a, ""), Err(CloseReason::Replaced));
         leader.streams.close(&b);
         assert!(leader.streams.write_lock(&a).is_err());
-        assert_eq!(leader.heartbeat(12, &leader.open("c"), ""), Ok(true));
+        assert_eq!(
+            leader.heartbeat(12, &leader.open("c"), ""),
+            Ok(StreamRole::Active)
+        );
     }
 
     #[test]
     fn unhealthy_stream_is_stale_and_cannot_take_over() {
         let leader = Leader::new();
         let (a, b) = (leader.open("a"), leader.open("b"));
-        assert_eq!(leader.heartbeat(1, &a, ""), Ok(true));
-        assert_eq!(leader.heartbeat(40, &a, "no apiserver"), Ok(true));
-        assert_eq!(leader.heartbeat(40, &b, "no apiserver"), Ok(false));
+        assert_eq!(leader.heartbeat(1, &a, ""), Ok(StreamRole::Active));
+        assert_eq!(
+            leader.heartbeat(40, &a, "no apiserver"),
+            Ok(StreamRole::Active)
+        );
+        assert_eq!(
+            leader.heartbeat(40, &b, "no apiserver"),
+            Ok(StreamRole::Standby)
+        );
         let status = leader.status(41);
         assert_eq!(status.stale_for.map(|time| time.seconds), Some(40));
         assert_eq!((&*status.active, &*status.problem), ("a", "no apiserver"));
-        assert_eq!(leader.heartbeat(42, &b, ""), Ok(true));
+        assert_eq!(leader.heartbeat(42, &b, ""), Ok(StreamRole::Active));
         assert_eq!(leader.status(42).problem, "");
     }
 
@@ -426,11 +463,11 @@ mod tests {
     fn streams_end_with_the_term() {
         let leader = Leader::new();
         let a = leader.open("a");
-        assert_eq!(leader.heartbeat(0, &a, ""), Ok(true));
+        assert_eq!(leader.heartbeat(0, &a, ""), Ok(StreamRole::Active));
         leader.streams.set_leader_term(leader.at(5), Some(2));
         let b = leader.open("b");
         assert_eq!(leader.heartbeat(6, &a, ""), Err(CloseReason::NotLeader));
         leader.streams.close(&a);
-        assert_eq!(leader.heartbeat(6, &b, ""), Ok(true));
+        assert_eq!(leader.heartbeat(6, &b, ""), Ok(StreamRole::Active));
     }
 }

@@ -100,14 +100,14 @@ impl InstanceWriter<'_> {
         for request in requests {
             // Yield periodically, so that a large batch doesn't starve Raft and other tasks.
             consume_budget().await;
-            let allowed = request.and_then(|request| {
+            let authorized = request.and_then(|request| {
                 self.log_request(&request);
                 self.authorize(request, &client_hosts, reregistration)
             });
-            match allowed {
-                Ok(allowed) => {
-                    ttls.push(Ok(allowed.first.ttl));
-                    commands.push(Command::from(allowed));
+            match authorized {
+                Ok(batch) => {
+                    ttls.push(Ok(batch.first.ttl));
+                    commands.push(Command::from(batch));
                 }
                 Err(rejection) => ttls.push(Err(rejection)),
             }
@@ -226,9 +226,9 @@ impl InstanceWriter<'_> {
             return Err(Status::resource_exhausted(reason));
         }
 
-        let are_on_own_host =
+        let are_on_client_host =
             instances_of(&request).all(|(_, address)| client_hosts.contains(address));
-        request.first.instance.may_take_address = are_on_own_host;
+        request.first.instance.may_take_address = are_on_client_host;
         request.first.instance.registered_by = self.client.authenticated_identity()?;
         Ok(request)
     }
@@ -245,7 +245,7 @@ impl InstanceWriter<'_> {
         let group = &request.first.instance.group;
         let registry = self.cluster.raft.registry();
 
-        let is_same = |id, address| {
+        let is_reregistration = |id, address| {
             let old = registry
                 .service(name)
                 .and_then(|service| service.instance(id));
@@ -264,7 +264,9 @@ impl InstanceWriter<'_> {
             }
         };
 
-        instances_of(request).find_map(|(id, address)| (!is_same(id, address)).then_some(id))
+        instances_of(request)
+            .find(|&(id, address)| !is_reregistration(id, address))
+            .map(|(id, _)| id)
     }
 
     /// Checks that the client may modify an instance. The instance must belong to the client's

@@ -139,8 +139,8 @@ impl AlarmTracker {
     /// started.
     pub(crate) fn add_start_times(&self, alarms: &mut [Alarm]) {
         for alarm in alarms {
-            let seen = || self.firing.as_ref()?.get(&AlarmKey::new(alarm))?.since;
-            alarm.since = alarm.since.or_else(|| seen().map(convert::timestamp));
+            let fired_at = || self.firing.as_ref()?.get(&AlarmKey::new(alarm))?.since;
+            alarm.since = alarm.since.or_else(|| fired_at().map(convert::timestamp));
         }
     }
 }

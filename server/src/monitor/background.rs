@@ -202,20 +202,20 @@ impl Monitor {
         Ok(status)
     }
 
-    fn publish_change(&self, changed: &AlarmChange) {
+    fn publish_change(&self, transition: &AlarmChange) {
         self.state
             .subscribers
             .lock()
-            .retain(|subscriber| subscriber.send(changed.clone()).is_ok());
+            .retain(|subscriber| subscriber.send(transition.clone()).is_ok());
 
-        let kind = match changed.change {
+        let kind = match transition.change {
             Change::AlreadyFiring => return,
             Change::Fired => TimelineKind::AlarmFiring,
             Change::Resolved => TimelineKind::AlarmResolved,
         };
-        if let Ok(service) = ServiceName::parse(&changed.alarm.service) {
+        if let Ok(service) = ServiceName::parse(&transition.alarm.service) {
             self.timeline
-                .add_alarm(&service, changed.at, kind, &changed.alarm.message);
+                .add_alarm(&service, transition.at, kind, &transition.alarm.message);
         }
     }
 
@@ -258,9 +258,9 @@ impl Monitor {
             .flat_map(|service| ServiceName::parse(&service.service))
             .collect();
 
-        self.failing.send_if_modified(|known| {
-            let has_changed = **known != failing;
-            *known = Arc::new(failing);
+        self.failing.send_if_modified(|published| {
+            let has_changed = **published != failing;
+            *published = Arc::new(failing);
             has_changed
         });
     }

@@ -16,12 +16,12 @@ impl Monitor {
 
         let route_revision = self.callers.applied_view(service)?.route_revision.0;
         let services = std::slice::from_ref(service);
-        let cluster = self.callers.ack_collector.collect(services).await;
+        let cluster_acks = self.callers.ack_collector.collect(services).await;
         let changes = self.read_stored_state(service).await.changes;
 
         let _guard = self.describe_lock.lock().await;
-        let acks = cluster.acks(services, route_revision);
-        let mut named: Vec<_> = cluster
+        let acks = cluster_acks.acks(services, route_revision);
+        let mut named: Vec<_> = cluster_acks
             .callers_of(service)
             .filter(|caller| !caller.caller_id.is_empty())
             .collect();

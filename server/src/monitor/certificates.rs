@@ -32,7 +32,7 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
         if let Some(expires_at) = client.retiring_ca_expiry(&loaded)
             && served
                 .as_ref()
-                .is_none_or(|(_, served_expires_at)| expires_at < *served_expires_at)
+                .is_none_or(|served| expires_at < served.expires_at)
         {
             let expiring = ExpiringCertificate {
                 ca_expires_first: true,
@@ -42,14 +42,14 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
             continue;
         }
 
-        let presented = || (String::new(), certificate.not_after);
-        if let Some((served_by, expires_at)) =
-            served.or_else(|| client.is_renewal_due().then(presented))
-        {
+        if let Some(served) = served {
             let expiring = ExpiringCertificate {
-                served_by,
-                ..single_connection_entry(&certificate.identity, expires_at)
+                served_by: served.instance,
+                ..single_connection_entry(&certificate.identity, served.expires_at)
             };
+            add_local(&mut clients, expiring);
+        } else if client.is_renewal_due() {
+            let expiring = single_connection_entry(&certificate.identity, certificate.not_after);
             add_local(&mut clients, expiring);
         }
     }
@@ -124,12 +124,12 @@ fn add_local(clients: &mut Clients, client: ExpiringCertificate) {
 /// Merges `client` into its entry, summing connections and keeping the earliest expiration.
 fn merge_client(clients: &mut Clients, client: ExpiringCertificate) {
     match clients.entry(client_key(&client)) {
-        Entry::Occupied(mut known) => {
-            let known = known.get_mut();
-            known.connections = known.connections.saturating_add(client.connections);
-            if client.expires_at < known.expires_at {
-                known.expires_at = client.expires_at;
-                known.served_by = client.served_by;
+        Entry::Occupied(mut entry) => {
+            let merged = entry.get_mut();
+            merged.connections = merged.connections.saturating_add(client.connections);
+            if client.expires_at < merged.expires_at {
+                merged.expires_at = client.expires_at;
+                merged.served_by = client.served_by;
             }
         }
         Entry::Vacant(entry) => {

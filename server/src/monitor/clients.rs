@@ -38,7 +38,7 @@ pub(crate) fn list_local(monitor: &Monitor, plaintext_only: bool) -> ListOwnClie
     let disconnected = connections
         .past_clients()
         .into_iter()
-        .map(describe_disconnected);
+        .map(|(client, disconnected_at)| describe_disconnected(client, disconnected_at));
     for client in connected.chain(disconnected) {
         if plaintext_only && !client.is_plaintext {
             continue;
@@ -56,9 +56,9 @@ pub(crate) fn list_local(monitor: &Monitor, plaintext_only: bool) -> ListOwnClie
                 entry.insert(client);
             }
             Entry::Occupied(mut entry) => {
-                let known = entry.get_mut();
-                known.connections += client.connections;
-                known.certificate_expires_at = known
+                let merged = entry.get_mut();
+                merged.connections += client.connections;
+                merged.certificate_expires_at = merged
                     .certificate_expires_at
                     .min(client.certificate_expires_at);
             }
@@ -103,13 +103,11 @@ fn describe_connected(client: &ClientConnection) -> ConnectedClient {
 }
 
 /// Builds the entry for a plaintext client that has disconnected.
-fn describe_disconnected(
-    ((address, uses, user_agent), disconnected_at): (PastClient, u64),
-) -> ConnectedClient {
+fn describe_disconnected(client: PastClient, disconnected_at: u64) -> ConnectedClient {
     ConnectedClient {
-        address: address.to_string(),
-        uses,
-        user_agent,
+        address: client.address.to_string(),
+        uses: client.uses,
+        user_agent: client.user_agent,
         is_plaintext: true,
         disconnected_at,
         ..ConnectedClient::default()

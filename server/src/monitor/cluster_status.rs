@@ -1,6 +1,7 @@
 //! Reports the status of this replica and the cluster.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use trimtab_proto::internal::v1::ReplicaStatusRequest;
@@ -17,14 +18,16 @@ use crate::raft::status::{ConsensusStatus, Role};
 use crate::raft::transport::query::SHORT_TIMEOUT;
 use crate::wall_clock;
 
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
+
 impl Monitor {
     /// Collects the status and alarms of every replica.
     pub(crate) async fn cluster_status(&self) -> StatusResponse {
         let possibly_stale = self.cluster.possibly_stale();
         let consensus = self.cluster.raft.status().borrow().clone();
 
-        let others = self.cluster.peers.ids();
-        let requests = others.iter().map(|id| self.peer_status(*id));
+        let peer_ids = self.cluster.peers.ids();
+        let requests = peer_ids.iter().map(|id| self.peer_status(*id));
         let (mut replicas, peer_alarms): (Vec<_>, Vec<_>) =
             join_all(requests).await.into_iter().unzip();
         replicas.push(local_status(self).await);
@@ -42,16 +45,16 @@ impl Monitor {
         alarms.extend(peer_alarms.into_iter().flatten());
         alarms::sort(&mut alarms);
 
-        let other_leader = self_declared_leader(&replicas);
-        let known_leader = if self.cluster.raft.can_serve() {
+        let declared_leader = self_declared_leader(&replicas);
+        let raft_leader = if self.cluster.raft.can_serve() {
             consensus.leader()
         } else {
             None
         };
         let registry = self.cluster.raft.registry();
         StatusResponse {
-            leader_id: known_leader.or(other_leader).unwrap_or_default().0,
-            has_quorum: consensus.has_leader() || other_leader.is_some(),
+            leader_id: raft_leader.or(declared_leader).unwrap_or_default().0,
+            has_quorum: consensus.has_leader() || declared_leader.is_some(),
             alarms,
             replicas,
             served_by: self.cluster.id.0,
@@ -119,7 +122,10 @@ pub(crate) async fn local_status(monitor: &Monitor) -> ReplicaStatus {
         (registry.services().len(), instances.sum::<usize>())
     });
     let (services, instances) = counts.await.unwrap_or_default();
-    let (leases, suspect) = monitor.instances.lessor.lock().counts();
+    let (leases, suspect) = {
+        let lessor = monitor.instances.lessor.lock();
+        (lessor.lease_count(), lessor.suspect_count())
+    };
     let space = monitor.cluster.disk.measure().await;
 
     let advertised = |listener: Option<SocketAddr>| {
@@ -205,9 +211,8 @@ fn peer_failure(monitor: &Monitor, id: ReplicaId) -> Option<String> {
     failure.map(|failure| failure.error)
 }
 
-/// Returns the peers that haven't responded to a heartbeat for five seconds.
+/// Returns the peers that haven't responded to a heartbeat for [`UNRESPONSIVE_AFTER`].
 fn unresponsive_peers(monitor: &Monitor) -> Vec<u64> {
-    const UNRESPONSIVE_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
     let table = monitor.cluster.peers.table().borrow().clone();
     let unresponsive = table
         .iter()

@@ -127,26 +127,32 @@ fn explain_state(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Roll
         return (cause, message.clone());
     };
 
-    let newer = &waits_for.message;
+    let latest_message = &waits_for.message;
     match rollout.state {
-        State::Starting | State::Progressing | State::Held => (waits_for.cause(), newer.clone()),
+        State::Starting | State::Progressing | State::Held => {
+            (waits_for.cause(), latest_message.clone())
+        }
         State::Paused => (
             cause,
-            format!("{message}. If resumed, it would still wait: {newer}"),
+            format!("{message}. If resumed, it would still wait: {latest_message}"),
         ),
         State::Completed
             if rollout.can_step_back && waits_for.cause() != v1::RolloutCause::None =>
         {
             // If the causes match, `message` was stored when the rollout was held, and is just an
-            // older version of `newer`. Show only `newer`.
+            // older version of `latest_message`.
             if cause == waits_for.cause() {
-                return (cause, newer.clone());
+                return (cause, latest_message.clone());
             }
-            (waits_for.cause(), format!("{message}. However, {newer}"))
+            (
+                waits_for.cause(),
+                format!("{message}. However, {latest_message}"),
+            )
         }
-        State::Completed if rollout.awaits_teardown => {
-            (cause, format!("{message}. Teardown is pending: {newer}"))
-        }
+        State::Completed if rollout.awaits_teardown => (
+            cause,
+            format!("{message}. Teardown is pending: {latest_message}"),
+        ),
         _ => (cause, message.clone()),
     }
 }
@@ -166,10 +172,12 @@ fn describe_target(registry: &Registry, canary: &Canary) -> RolloutTarget {
 fn few_instances_warning(registry: &Registry, canary: &Canary) -> Option<String> {
     let Canary { service, group, .. } = canary;
     let instances = registry.service(service)?.group(group)?.instances;
-    (instances < RECOMMENDED_INSTANCES).then(|| {
-        format!(
-            "{service} {group} has fewer than {RECOMMENDED_INSTANCES} instances, so a faulty machine \
-             can look like a bad release"
-        )
-    })
+    if instances >= RECOMMENDED_INSTANCES {
+        return None;
+    }
+
+    Some(format!(
+        "{service} {group} has fewer than {RECOMMENDED_INSTANCES} instances, so a faulty machine \
+         can look like a bad release"
+    ))
 }

@@ -19,6 +19,7 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
+use trimtab_registry::view::ServiceView;
 
 use crate::callers::cluster_acks::ClusterAcks;
 use crate::convert;
@@ -90,23 +91,7 @@ impl Monitor {
             status.streams_end_within = remaining.map(convert::duration);
         }
 
-        let replica_alarms = alarms::replica::for_services(self, facts.possibly_stale);
-        description.alarms.splice(0..0, replica_alarms);
-        // Without a quorum, skip the warnings about each unreachable replica's callers.
-        // `replica_alarms` already reports the quorum loss.
-        if !facts.possibly_stale {
-            description.warnings = facts.acks.warnings().collect();
-            description
-                .alarms
-                .extend(alarms::callers::unknown(facts.acks.reasons_to_wait.clone()));
-        }
-        let stale_sources = &facts.replica_alarms.stale_sources;
-        description.alarms.extend(alarms::sources::service_alarms(
-            view,
-            stale_sources,
-            facts.now,
-        ));
-        alarms::sort(&mut description.alarms);
+        self.add_registry_alarms(&mut description, view, &facts);
         drop(describe_lock);
 
         // Refreshing the status of every service is expensive, so only do it if this service may be
@@ -131,6 +116,36 @@ impl Monitor {
         })
     }
 
+    /// Adds the alarms and warnings about replicas and sources to a service's description.
+    fn add_registry_alarms(
+        &self,
+        description: &mut DescribeResponse,
+        view: &ServiceView,
+        facts: &Facts,
+    ) {
+        let replica_alarms = alarms::replica::registry_alarms(self, facts.possibly_stale);
+        description.alarms.splice(0..0, replica_alarms);
+
+        // Without a quorum, skip the warnings about each unreachable replica's callers.
+        // `replica_alarms` already reports the quorum loss.
+        if !facts.possibly_stale {
+            description.warnings = facts.acks.warnings().collect();
+            description
+                .alarms
+                .extend(alarms::callers::incomplete_list_alarms(
+                    facts.acks.reasons_to_wait.clone(),
+                ));
+        }
+
+        let stale_sources = &facts.replica_alarms.stale_sources;
+        description.alarms.extend(alarms::sources::service_alarms(
+            view,
+            stale_sources,
+            facts.now,
+        ));
+        alarms::sort(&mut description.alarms);
+    }
+
     /// Describes a page of services, omitting their instance and caller lists.
     ///
     /// # Errors
@@ -146,13 +161,13 @@ impl Monitor {
         } as usize;
         let (facts, _) = self.gather(Scope::Page { after, limit }).await?;
 
-        let mut alarms = alarms::replica::for_services(self, facts.possibly_stale);
+        let mut alarms = alarms::replica::registry_alarms(self, facts.possibly_stale);
         if !facts.possibly_stale {
             let reasons = facts
                 .acks
                 .warnings()
                 .chain(facts.acks.reasons_to_wait.clone());
-            alarms.extend(alarms::callers::unknown(reasons));
+            alarms.extend(alarms::callers::incomplete_list_alarms(reasons));
         }
         let stale_sources = facts.replica_alarms.stale_sources.iter();
         alarms.extend(
@@ -216,9 +231,9 @@ impl Monitor {
         let possibly_stale = self.cluster.possibly_stale();
         let now = wall_clock::now();
 
-        let selection = scope.clone();
+        let read_scope = scope.clone();
         // Read everything from one snapshot, so that each route is consistent with its rollout.
-        let read = move |registry: &Registry| Selection::read(registry, &selection, now);
+        let read = move |registry: &Registry| Selection::read(registry, &read_scope, now);
         let Selection {
             registry,
             names,
@@ -274,7 +289,7 @@ impl Monitor {
         match scope {
             Scope::One(name) => tokio::join!(
                 collector.collect(names),
-                self.live_rollout_of(registry, name)
+                self.describe_live_rollout(registry, name)
             ),
             Scope::Page { .. } => (collector.count(names, route_revisions).await, None),
         }
@@ -330,17 +345,17 @@ impl Monitor {
 
 impl Selection {
     fn read(registry: &Registry, scope: &Scope, now: Timestamp) -> Selection {
-        let mut selected = Selection {
+        let mut selection = Selection {
             registry: registry.clone(),
             ..Selection::default()
         };
         for service in scope.services(registry) {
             let stored = StoredState::read(registry, service.name(), now);
-            selected.names.push(service.name().clone());
-            selected.revisions.push(service.route_revision().0);
-            selected.states.push((ServiceState::new(service), stored));
+            selection.names.push(service.name().clone());
+            selection.revisions.push(service.route_revision().0);
+            selection.states.push((ServiceState::new(service), stored));
         }
-        selected
+        selection
     }
 }
 

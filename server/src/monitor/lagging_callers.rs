@@ -11,38 +11,51 @@ use crate::convert;
 
 const LISTED_MAX: usize = 100;
 
-/// A caller and the age of the oldest change it hasn't acknowledged. The age is `None` if the
-/// caller has never sent an ack.
-pub(crate) type CallerLag<'a> = (&'a CallerAck, Option<Duration>);
+/// A caller that is using an outdated route.
+#[derive(Debug)]
+pub(crate) struct CallerLag<'a> {
+    pub(crate) caller: &'a CallerAck,
+    /// The age of the oldest change that the caller hasn't acked, or `None` if it has never acked.
+    pub(crate) lag: Option<Duration>,
+}
 
-/// Returns the lagging callers, furthest behind first. `changes` holds each route revision and its
-/// age.
-pub(crate) fn list<'a>(acks: &'a Acks, changes: &[(u64, Duration)]) -> Vec<CallerLag<'a>> {
+/// A route revision, and how long ago it was committed.
+#[derive(Debug)]
+pub(crate) struct RevisionAge {
+    pub(crate) revision: u64,
+    pub(crate) age: Duration,
+}
+
+/// Returns the lagging callers, furthest behind first.
+pub(crate) fn list<'a>(acks: &'a Acks, changes: &[RevisionAge]) -> Vec<CallerLag<'a>> {
     let laggards = acks.laggards.iter();
     let mut lagging: Vec<CallerLag<'_>> = laggards
-        .map(|caller| (caller, lag(caller.revision, changes)))
+        .map(|caller| CallerLag {
+            caller,
+            lag: lag(caller.revision, changes),
+        })
         .collect();
-    lagging.sort_by_key(|(caller, lag)| (caller.caller_id.is_empty(), Reverse(*lag)));
+    lagging.sort_by_key(|CallerLag { caller, lag }| (caller.caller_id.is_empty(), Reverse(*lag)));
     lagging
 }
 
 /// Returns the age of the first change after revision `acked_revision`.
-pub(super) fn lag(acked_revision: u64, changes: &[(u64, Duration)]) -> Option<Duration> {
+pub(super) fn lag(acked_revision: u64, changes: &[RevisionAge]) -> Option<Duration> {
     // A caller that hasn't acked anything yet is new rather than lagging.
     if acked_revision == 0 {
         return None;
     }
 
-    let missed = changes
+    let first_missed = changes
         .iter()
-        .filter(|(revision, _)| *revision > acked_revision);
-    let (_, age) = missed.min_by_key(|(revision, _)| *revision)?;
-    Some(*age)
+        .filter(|change| change.revision > acked_revision)
+        .min_by_key(|change| change.revision)?;
+    Some(first_missed.age)
 }
 
 pub(crate) fn messages(lagging: &[CallerLag<'_>]) -> Vec<LaggingCaller> {
     let listed = lagging.iter().take(LISTED_MAX);
-    let messages = listed.map(|(caller, lag)| LaggingCaller {
+    let messages = listed.map(|CallerLag { caller, lag }| LaggingCaller {
         caller_id: caller.caller_id.clone(),
         name: caller.name.clone(),
         kind: caller.kind.clone(),
@@ -69,11 +82,12 @@ mod tests {
             ..Acks::default()
         };
         let seconds = Duration::from_secs;
-        let changes = [(30, seconds(1)), (20, seconds(240)), (10, seconds(900))];
+        let changes = [(30, seconds(1)), (20, seconds(240)), (10, seconds(900))]
+            .map(|(revision, age)| RevisionAge { revision, age });
         let lagging = list(&acks, &changes);
         let ages = lagging
             .iter()
-            .map(|(caller, age)| (caller.name.as_str(), *age));
+            .map(|CallerLag { caller, lag }| (caller.name.as_str(), *lag));
         let expected = [
             ("web-3", Some(seconds(240))),
             ("web-1", Some(seconds(1))),

@@ -170,12 +170,12 @@ impl RegistryStatus {
             return false;
         }
         let name = service.service.parse().ok();
-        let Some(found) = name.and_then(|name| self.registry.service(&name)) else {
+        let Some(stored_service) = name.and_then(|name| self.registry.service(&name)) else {
             return false;
         };
 
         let mut text = String::new();
-        for instance in found.instances() {
+        for instance in stored_service.instances() {
             text.clear();
             // Writing to a string cannot fail.
             let _ = write!(
@@ -203,7 +203,7 @@ impl RegistryStatus {
         let unhealthy = visible.clone().filter(|service| is_unhealthy(service));
 
         let search = selection.search.to_ascii_lowercase();
-        let mut found: Vec<_> = visible
+        let mut matches: Vec<_> = visible
             .clone()
             .filter(|service| {
                 service.service.contains(&search) || self.has_matching_instance(service, &search)
@@ -212,7 +212,7 @@ impl RegistryStatus {
         if let Some(column) = selection.sort {
             // Unhealthy services are already sorted with causes before their symptoms, so keep that
             // order.
-            found.sort_by(|a, b| match (is_unhealthy(a), is_unhealthy(b)) {
+            matches.sort_by(|a, b| match (is_unhealthy(a), is_unhealthy(b)) {
                 (false, false) if selection.descending => column.compare(b, a),
                 (false, false) => column.compare(a, b),
                 (a_is_unhealthy, b_is_unhealthy) => b_is_unhealthy.cmp(&a_is_unhealthy),
@@ -220,8 +220,8 @@ impl RegistryStatus {
         }
 
         let total = visible.count();
-        let matching = found.len();
-        let page = found
+        let matching = matches.len();
+        let page = matches
             .into_iter()
             .skip(selection.offset)
             .take(selection.limit);

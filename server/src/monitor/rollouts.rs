@@ -30,21 +30,29 @@ const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Checkpoints = BTreeMap<u64, RolloutCheckpoint>;
 
+struct RegistryRead {
+    registry: Registry,
+    possibly_stale: bool,
+}
+
 impl Monitor {
     /// Describes one rollout.
     pub(crate) async fn get_rollout(
         &self,
         request: GetRolloutRequest,
     ) -> Result<GetRolloutResponse, Status> {
-        let (registry, possibly_stale) = self.current_registry().await?;
+        let RegistryRead {
+            registry,
+            possibly_stale,
+        } = self.read_registry().await?;
 
         let rollouts = registry.rollouts();
-        let found = match &request.key {
+        let lookup = match &request.key {
             Some(Key::Id(id)) => rollouts
                 .get(Revision(*id))
                 .ok_or(RolloutRejection::Unknown(Revision(*id))),
             Some(Key::Service(name)) => {
-                let service = self.known_service(&registry, name)?;
+                let service = self.require_service(&registry, name)?;
                 let newest = rollouts.for_service(&service).next();
                 newest.ok_or(RolloutRejection::NoRollout(service))
             }
@@ -56,11 +64,11 @@ impl Monitor {
                 )));
             }
         };
-        let found = found
+        let stored_rollout = lookup
             .map_err(|rejection| self.unknown_rollout_error(rejection.into(), possibly_stale))?;
 
         let mut rollout = self
-            .describe_rollouts(&registry, &[found], None)
+            .describe_rollouts(&registry, &[stored_rollout], None)
             .await
             .pop();
 
@@ -74,7 +82,9 @@ impl Monitor {
             );
             matches!(request.key, Some(Key::Id(_))) && !has_verdict
         };
-        if let Some(rollout) = rollout.as_mut().filter(|rollout| !is_polled(rollout)) {
+        if let Some(rollout) = &mut rollout
+            && !is_polled(rollout)
+        {
             self.warn_about_unreported_traffic(rollout).await;
         }
 
@@ -89,12 +99,15 @@ impl Monitor {
         &self,
         request: ListRolloutsRequest,
     ) -> Result<ListRolloutsResponse, Status> {
-        let (registry, possibly_stale) = self.current_registry().await?;
+        let RegistryRead {
+            registry,
+            possibly_stale,
+        } = self.read_registry().await?;
         let rollouts = registry.rollouts();
         let mut listed: Vec<&Arc<Rollout>> = if request.service.is_empty() {
             open_and_recent_rollouts(&registry)
         } else {
-            let service = self.known_service(&registry, &request.service)?;
+            let service = self.require_service(&registry, &request.service)?;
             rollouts.for_service(&service).collect()
         };
         listed.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
@@ -115,7 +128,7 @@ impl Monitor {
     }
 
     /// Describes the service's live rollout, if any, including the leader's latest analysis.
-    pub(super) async fn live_rollout_of(
+    pub(super) async fn describe_live_rollout(
         &self,
         registry: &Registry,
         service: &ServiceName,
@@ -133,14 +146,17 @@ impl Monitor {
     ///
     /// Uses a read barrier when possible. Otherwise, a script could start a rollout and then read
     /// back the previous rollout.
-    async fn current_registry(&self) -> Result<(Registry, bool), Status> {
+    async fn read_registry(&self) -> Result<RegistryRead, Status> {
         self.cluster.require_caught_up()?;
         let is_current = !self.cluster.possibly_stale()
             && self.cluster.raft.operator_read_barrier().await.is_ok();
-        Ok((self.cluster.raft.registry(), !is_current))
+        Ok(RegistryRead {
+            registry: self.cluster.raft.registry(),
+            possibly_stale: !is_current,
+        })
     }
 
-    fn known_service(&self, registry: &Registry, name: &str) -> Result<ServiceName, Status> {
+    fn require_service(&self, registry: &Registry, name: &str) -> Result<ServiceName, Status> {
         let service = ServiceName::parse(name).map_err(from_invalid)?;
         match registry.service(&service) {
             Some(_) => Ok(service),
@@ -171,7 +187,7 @@ impl Monitor {
             .leader_checkpoints(open.map(|rollout| rollout.id.0).collect())
             .await;
 
-        let description = rollouts.iter().map(|rollout| {
+        let descriptions = rollouts.iter().map(|rollout| {
             let checkpoint = current
                 .as_mut()
                 .and_then(|checkpoints| checkpoints.remove(&rollout.id.0));
@@ -182,7 +198,7 @@ impl Monitor {
             }
             description
         });
-        description.collect()
+        descriptions.collect()
     }
 
     /// Fetches the leader's current checkpoints for `ids`. Returns `None` if no leader responds.
@@ -219,7 +235,7 @@ impl Monitor {
                 registry
                     .service(service)
                     .into_iter()
-                    .flat_map(|found| found.instances())
+                    .flat_map(|service| service.instances())
                     .any(|instance| instance.metadata().get(metrics_endpoint::KEY).is_some())
             };
             let non_reporting = callers

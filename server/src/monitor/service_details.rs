@@ -25,13 +25,20 @@ pub(crate) struct ServiceDetails {
     pub(crate) mass_expiries: Vec<MassExpiry>,
     /// Instance IDs that were registered repeatedly, with their counts.
     pub(crate) contested_ids: Vec<(InstanceId, usize)>,
-    /// Set if the group with 100% of traffic recently lost instances. Holds the group's previous
-    /// capacity and the time since the latest instance failure.
-    pub(crate) loss: Option<(u64, Duration)>,
+    /// Set if the group with 100% of traffic recently lost instances.
+    pub(crate) capacity_loss: Option<RecentLoss>,
     pub(crate) requests: EarlierRequests,
     pub(crate) stored: StoredState,
     /// The current wall clock time.
     pub(crate) now: Timestamp,
+}
+
+/// A recent drop in a group's capacity.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RecentLoss {
+    pub(crate) prior_capacity: u64,
+    /// Time since the latest instance failure.
+    pub(crate) age: Duration,
 }
 
 impl ServiceDetails {
@@ -42,16 +49,22 @@ impl ServiceDetails {
         stored: StoredState,
         mass_expiries: Vec<MassExpiry>,
     ) -> ServiceDetails {
-        let now = monitor.cluster.started.elapsed();
+        let uptime = monitor.cluster.started.elapsed();
         ServiceDetails {
-            window: now.min(LOAD_WINDOW),
-            time_until_settled: monitor.callers.disruptions.time_until_settled(now, service),
-            settle_remaining: monitor.cluster.settle_remaining(),
-            loss: monitor
+            window: uptime.min(LOAD_WINDOW),
+            time_until_settled: monitor
                 .callers
                 .disruptions
-                .recent_capacity_loss(now, service)
-                .map(|loss| (loss.prior_capacity, now.saturating_sub(loss.at))),
+                .time_until_settled(uptime, service),
+            settle_remaining: monitor.cluster.settle_remaining(),
+            capacity_loss: monitor
+                .callers
+                .disruptions
+                .recent_capacity_loss(uptime, service)
+                .map(|loss| RecentLoss {
+                    prior_capacity: loss.prior_capacity,
+                    age: uptime.saturating_sub(loss.at),
+                }),
             mass_expiries,
             contested_ids: monitor.instances.keepalives.contested_ids(service),
             requests: monitor.earlier_requests(registry, service),

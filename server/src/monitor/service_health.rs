@@ -58,8 +58,9 @@ fn health(description: &DescribeResponse) -> ServiceHealth {
     let ServiceTotals {
         requests, errors, ..
     } = description.totals.unwrap_or_default();
+    let successes = requests.saturating_sub(errors);
     let mostly_fails = errors >= DEGRADED_ERRORS_MIN
-        && errors >= requests - errors.min(requests)
+        && errors >= successes
         && description.settles_within.is_none();
 
     if description.gone_for.is_some() {

@@ -15,6 +15,7 @@ use trimtab_registry::timestamp::Timestamp;
 use crate::convert;
 use crate::monitor::alarms;
 use crate::monitor::describe_rollout;
+use crate::monitor::lagging_callers::RevisionAge;
 
 /// When the registry has to guess a route, the route's timestamp is the time of the service's first
 /// registration. The route may actually be created up to this much later.
@@ -30,7 +31,7 @@ pub(crate) struct StoredState {
     /// Registrations of an address already in use, where the registry can't verify the owner.
     pub(crate) claims: Vec<UnprovenClaim>,
     /// The revision and age of each route change, newest first.
-    pub(crate) changes: Vec<(u64, Duration)>,
+    pub(crate) changes: Vec<RevisionAge>,
     /// Empty groups, with the time since their last instance left.
     pub(crate) gone: BTreeMap<GroupName, Duration>,
     /// Groups being torn down. This includes groups whose state in the view is just "rolled back".
@@ -69,7 +70,10 @@ impl StoredState {
             } else {
                 Duration::ZERO
             };
-            (change.revision.0, age(change.at.saturating_add(delay)))
+            RevisionAge {
+                revision: change.revision.0,
+                age: age(change.at.saturating_add(delay)),
+            }
         });
         let gone = service
             .groups()

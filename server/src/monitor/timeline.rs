@@ -77,15 +77,26 @@ impl Timeline {
         };
 
         for event in events {
-            let (key, kind) = match event {
-                Event::LeaseSuspected { key, .. } => (key, TimelineKind::Suspect),
-                Event::LeaseRevived { key } => (key, TimelineKind::Revived),
-                Event::LeaseLeaving { key, leaving: true } => (key, TimelineKind::Draining),
-                Event::LeaseLeaving { key, .. } => (key, TimelineKind::Undrained),
+            match event {
+                Event::LeaseSuspected { key, .. } => {
+                    add(&key.service, &key.instance, TimelineKind::Suspect);
+                }
+                Event::LeaseRevived { key } => {
+                    add(&key.service, &key.instance, TimelineKind::Revived);
+                }
+                Event::LeaseLeaving { key, leaving: true } => {
+                    add(&key.service, &key.instance, TimelineKind::Draining);
+                }
+                Event::LeaseLeaving { key, .. } => {
+                    add(&key.service, &key.instance, TimelineKind::Undrained);
+                }
                 Event::InstancesChanged(change) => {
                     let kind = match change.kind {
                         InstanceChangeKind::Registered => TimelineKind::Joined,
-                        _ => TimelineKind::Removed,
+                        InstanceChangeKind::Deregistered(_)
+                        | InstanceChangeKind::Expired
+                        | InstanceChangeKind::AddressReused
+                        | InstanceChangeKind::Revoked(_) => TimelineKind::Removed,
                     };
                     for instance in &change.instances {
                         add(&change.service, instance.id(), kind);
@@ -94,15 +105,19 @@ impl Timeline {
                         let expired = change.instances.len() as u64;
                         self.expired_leases.fetch_add(expired, Ordering::Relaxed);
                     }
-                    continue;
                 }
                 Event::RouteChanged(change) if change.kind != ChangeKind::Created => {
                     self.changes.fetch_add(1, Ordering::Relaxed);
-                    continue;
                 }
-                _ => continue,
-            };
-            add(&key.service, &key.instance, kind);
+                Event::RouteChanged(..)
+                | Event::LeaseGranted { .. }
+                | Event::LeaseEnded { .. }
+                | Event::AddressReused { .. }
+                | Event::GroupRetiring { .. }
+                | Event::ServiceChanged(..)
+                | Event::ServiceEnded(..)
+                | Event::ClusterChanged(..) => {}
+            }
         }
     }
 

@@ -47,18 +47,18 @@ pub(crate) fn warnings(before: &Route, after: &Route, callers: &[&CallerAck]) ->
     let settings = Setting::ALL.into_iter();
     let changed = settings.filter(|setting| setting.differs(before, after));
     let unsupported = changed.flat_map(|setting| setting.unsupported(after, callers));
-    unsupported.map(|found| warning(&found)).collect()
+    unsupported.map(|entry| warning(&entry)).collect()
 }
 
-fn warning(found: &UnsupportedSetting) -> String {
+fn warning(entry: &UnsupportedSetting) -> String {
     let UnsupportedSetting {
         setting,
         kind,
         reason,
         callers,
         ..
-    } = found;
-    let names = found.names.join(", ");
+    } = entry;
+    let names = entry.names.join(", ");
     format!("{setting} is not supported by {kind}: {reason}. Affected callers ({callers}): {names}")
 }
 
@@ -163,23 +163,23 @@ impl Setting {
                 "" => "trimtab-client",
                 kind => kind,
             };
-            let found = by_kind.entry(kind).or_insert_with(|| UnsupportedSetting {
+            let entry = by_kind.entry(kind).or_insert_with(|| UnsupportedSetting {
                 setting: self.name().to_owned(),
                 kind: kind.to_owned(),
                 reason: reason.to_owned(),
                 ..UnsupportedSetting::default()
             });
-            found.callers += 1;
-            let is_new = !caller.name.is_empty() && !found.names.contains(&caller.name);
-            if is_new && found.names.len() < NAMES_MAX {
-                found.names.push(caller.name.clone());
+            entry.callers += 1;
+            let is_new = !caller.name.is_empty() && !entry.names.contains(&caller.name);
+            if is_new && entry.names.len() < NAMES_MAX {
+                entry.names.push(caller.name.clone());
             }
         }
 
-        let mut found: Vec<_> = by_kind.into_values().collect();
-        found.sort_by_key(|found| std::cmp::Reverse(found.callers));
-        found.truncate(KINDS_MAX);
-        found
+        let mut entries: Vec<_> = by_kind.into_values().collect();
+        entries.sort_by_key(|entry| std::cmp::Reverse(entry.callers));
+        entries.truncate(KINDS_MAX);
+        entries
     }
 }
 

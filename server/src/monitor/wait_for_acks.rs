@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, Stream, stream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
@@ -33,6 +33,8 @@ const POLL_BACKOFF_DIVISOR: u32 = 20;
 const ABSENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often to send a response when nothing has changed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// A revision that every caller has reached, so waiting for it returns immediately.
+const ANY_REVISION: u64 = 0;
 
 impl Monitor {
     /// Streams ack progress until all callers have acked. Sends a response whenever the progress
@@ -105,16 +107,14 @@ impl AckWait {
         let services = &self.services;
         let revision = self.revision;
 
-        let permit = async || self.collection_permits.as_ref()?.acquire().await.ok();
-        let (_permit, awaited_revision) = match permit().now_or_never() {
+        let (_permit, awaited_revision) = match self.acquire_permit().now_or_never() {
             Some(permit) => (permit, revision),
             // Permits run out when, for example, hundreds of instances drain together. If each
             // stream held a permit while waiting for slow callers, the streams would wait one after
-            // another. Instead, wait without a permit and then collect with revision 0, which
-            // returns immediately.
+            // another. Instead, wait without a permit and then collect whichever acks have arrived.
             None => {
                 collector.wait_for_local_acks(services, revision).await;
-                (permit().await, 0)
+                (self.acquire_permit().await, ANY_REVISION)
             }
         };
 
@@ -132,6 +132,30 @@ impl AckWait {
         acks
     }
 
+    /// Waits for a turn to collect acks. Returns `None` immediately if there is no limit.
+    async fn acquire_permit(&self) -> Option<SemaphorePermit<'_>> {
+        let permits = self.collection_permits.as_ref()?;
+        permits.acquire().await.ok()
+    }
+
+    /// Returns whether `response` is the first, shows progress or is needed as a periodic update.
+    fn should_send(&self, response: &AcksResponse) -> bool {
+        let Some(last_sent) = &self.last_sent else {
+            return true;
+        };
+        last_sent.response != *response || last_sent.sent_at.elapsed() >= PROGRESS_INTERVAL
+    }
+
+    fn poll_interval(&self, all_acked: bool) -> Duration {
+        let minimum = if all_acked {
+            ABSENT_POLL_INTERVAL
+        } else {
+            POLL_INTERVAL
+        };
+        minimum.max(self.opened_at.elapsed() / POLL_BACKOFF_DIVISOR)
+    }
+
+    /// Returns whether this replica has yet to apply the revision.
     fn is_behind(&self) -> bool {
         self.monitor.cluster.raft.status().borrow().applied < self.revision
     }
@@ -162,22 +186,45 @@ impl AckWait {
             return None;
         }
 
+        let response = match self.wait_for_progress().await {
+            Ok(response) => response,
+            Err(status) => {
+                self.is_finished = true;
+                return Some(Err(status));
+            }
+        };
+
+        self.log_response(&response);
+        self.is_finished = response.complete;
+        self.last_sent = Some(SentResponse {
+            response: response.clone(),
+            sent_at: Instant::now(),
+        });
+        Some(Ok(response))
+    }
+
+    /// Polls the replicas until there is a response to send.
+    async fn wait_for_progress(&self) -> Result<AcksResponse, Status> {
         loop {
             // End the stream if this replica is partitioned. It would never see acks from callers
             // that have moved to other replicas.
             if self.last_sent.is_some() && self.monitor.callers.server_state.is_isolated() {
-                self.is_finished = true;
                 let reason = "the replica has no leader; try another replica";
-                return Some(Err(Status::unavailable(reason)));
+                return Err(Status::unavailable(reason));
             }
 
             let started = Instant::now();
             let was_behind = self.is_behind();
-            let acks = self.collect();
-            let Some(mut acks) = self.monitor.cluster.stop.run_until_cancelled(acks).await else {
-                self.is_finished = true;
+            let collection = self.collect();
+            let Some(mut acks) = self
+                .monitor
+                .cluster
+                .stop
+                .run_until_cancelled(collection)
+                .await
+            else {
                 let reason = "the replica is shutting down; try another replica";
-                return Some(Err(Status::unavailable(reason)));
+                return Err(Status::unavailable(reason));
             };
 
             let mut link_warnings = Vec::new();
@@ -186,33 +233,13 @@ impl AckWait {
             }
 
             let all_acked = acks.laggards.is_empty() && !was_behind;
-            let interval = if all_acked {
-                ABSENT_POLL_INTERVAL
-            } else {
-                POLL_INTERVAL
-            };
-
             let mut response = into_response(acks);
             response.warnings.extend(link_warnings);
-            let is_due = match &self.last_sent {
-                None => true,
-                Some(last_sent) => {
-                    last_sent.response != response
-                        || last_sent.sent_at.elapsed() >= PROGRESS_INTERVAL
-                }
-            };
-            if is_due {
-                self.log_response(&response);
-                self.is_finished = response.complete;
-                self.last_sent = Some(SentResponse {
-                    response: response.clone(),
-                    sent_at: Instant::now(),
-                });
-                return Some(Ok(response));
+            if self.should_send(&response) {
+                return Ok(response);
             }
 
-            let interval = interval.max(self.opened_at.elapsed() / POLL_BACKOFF_DIVISOR);
-            sleep_until(started + interval).await;
+            sleep_until(started + self.poll_interval(all_acked)).await;
         }
     }
 }

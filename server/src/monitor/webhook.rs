@@ -22,8 +22,9 @@ use tracing::{debug, warn};
 use trimtab_client_core::backoff::Backoff;
 use trimtab_proto::v1::Alarm;
 use trimtab_registry::command::Command;
-use trimtab_registry::rollout::Notification;
+use trimtab_registry::rollout::{Notification, Rollout};
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use self::alarm_queue::AlarmQueue;
 use self::event::Event;
@@ -50,10 +51,15 @@ struct Deliveries {
     tasks: JoinSet<String>,
     /// Subjects that have a delivery in flight.
     busy_subjects: BTreeSet<String>,
-    /// Queued rollout events that already have a logged warning, identified by subject and
-    /// revision. The warning says that the event is too old or is about to be pushed out of a full
-    /// queue.
-    warned_events: BTreeSet<(String, u64)>,
+    /// Queued rollout events that have already been logged as too old or about to be displaced.
+    warned_events: BTreeSet<EventKey>,
+}
+
+/// Identifies a rollout event.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+struct EventKey {
+    subject: String,
+    revision: u64,
 }
 
 /// Delivers events for the duration of one leader term.
@@ -111,23 +117,9 @@ impl Deliveries {
         let registry = monitor.cluster.raft.registry();
         let rollouts = registry.rollouts();
         let now = wall_clock::now();
-        let warned_events = std::mem::take(&mut self.warned_events);
+        let already_warned = std::mem::take(&mut self.warned_events);
         for rollout in rollouts.open().chain(rollouts.closed()) {
-            let is_full = rollout.notifications.len() >= Notification::QUEUED_MAX;
-            for (position, queued) in rollout.notifications.iter().enumerate() {
-                let problem = if now >= queued.at.saturating_add(AGE_MAX) {
-                    "webhook event is too old; dropping it"
-                } else if is_full && position == 0 {
-                    "webhook queue is full; the next event will displace this one"
-                } else {
-                    break;
-                };
-                let key = (event::rollout_subject(rollout), queued.revision.0);
-                if !warned_events.contains(&key) {
-                    warn!(subject = %key.0, revision = key.1, "{problem}");
-                }
-                self.warned_events.insert(key);
-            }
+            self.warn_about_dropped_events(rollout, now, &already_warned);
 
             let next = rollout
                 .notifications
@@ -143,6 +135,34 @@ impl Deliveries {
             }
         }
         events
+    }
+
+    /// Warns once about each event that is too old or is about to be displaced from a full queue.
+    fn warn_about_dropped_events(
+        &mut self,
+        rollout: &Rollout,
+        now: Timestamp,
+        already_warned: &BTreeSet<EventKey>,
+    ) {
+        let is_full = rollout.notifications.len() >= Notification::QUEUED_MAX;
+        for (position, queued) in rollout.notifications.iter().enumerate() {
+            let problem = if now >= queued.at.saturating_add(AGE_MAX) {
+                "webhook event is too old; dropping it"
+            } else if is_full && position == 0 {
+                "webhook queue is full; the next event will displace this one"
+            } else {
+                break;
+            };
+
+            let key = EventKey {
+                subject: event::rollout_subject(rollout),
+                revision: queued.revision.0,
+            };
+            if !already_warned.contains(&key) {
+                warn!(subject = %key.subject, revision = key.revision, "{problem}");
+            }
+            self.warned_events.insert(key);
+        }
     }
 }
 

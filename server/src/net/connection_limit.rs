@@ -63,8 +63,8 @@ impl ConnectionLimit {
     /// Reserves connections for the replica at this `host:port`.
     pub(crate) async fn reserve_for_address(&self, address: &str) {
         // Ignore resolution failures, since this method is called periodically.
-        for found in lookup_host(address).await.into_iter().flatten() {
-            self.reserve_for_host(found.ip());
+        for socket_address in lookup_host(address).await.into_iter().flatten() {
+            self.reserve_for_host(socket_address.ip());
         }
     }
 
@@ -72,7 +72,10 @@ impl ConnectionLimit {
     pub(crate) fn reserve_for_host(&self, host: IpAddr) {
         let host = host.to_canonical();
         let mut reserved = self.reserved.lock();
-        if reserved.iter().any(|(known, _)| *known == host) {
+        if reserved
+            .iter()
+            .any(|(reserved_host, _)| *reserved_host == host)
+        {
             return;
         }
 
@@ -102,7 +105,7 @@ impl ConnectionLimit {
         host: IpAddr,
         is_under_pressure: bool,
     ) -> Option<Permit> {
-        if is_under_pressure && self.handshakes.held() > HANDSHAKES_MIN {
+        if is_under_pressure && self.handshakes.holder_count() > HANDSHAKES_MIN {
             // Evict two handshakes for each new one, so that the total decreases.
             self.handshakes.evict();
             self.handshakes.evict();
@@ -125,7 +128,9 @@ impl ConnectionLimit {
 
     fn acquire_reserved(&self, host: IpAddr) -> Option<OwnedSemaphorePermit> {
         let reserved = self.reserved.lock();
-        let (_, permits) = reserved.iter().find(|(known, _)| *known == host)?;
+        let (_, permits) = reserved
+            .iter()
+            .find(|(reserved_host, _)| *reserved_host == host)?;
         Arc::clone(permits).try_acquire_owned().ok()
     }
 

@@ -68,14 +68,15 @@ impl EvictionPool {
     /// still have at least as many as `owner`. The restriction keeps clients from endlessly
     /// evicting each other.
     pub(super) async fn acquire_fair_share(&self, owner: Owner) -> Option<Permit> {
-        let held = self
+        let permit_count = self
             .holders
             .lock()
             .permits_by_owner
             .get(&owner)
             .map(BTreeMap::len);
-        let with_new = held.unwrap_or(0) + 1;
-        self.acquire_evicting_above(owner, with_new).await
+        let count_after_acquiring = permit_count.unwrap_or(0) + 1;
+        self.acquire_evicting_above(owner, count_after_acquiring)
+            .await
     }
 
     /// Evicts one holder, returning `false` if there are none.
@@ -84,7 +85,7 @@ impl EvictionPool {
     }
 
     /// Returns the number of holders that haven't been evicted.
-    pub(super) fn held(&self) -> usize {
+    pub(super) fn holder_count(&self) -> usize {
         let holders = self.holders.lock();
         holders.permits_by_owner.values().map(BTreeMap::len).sum()
     }
@@ -100,8 +101,8 @@ impl EvictionPool {
         let mut holders = self.holders.lock();
         let id = holders.next_id;
         holders.next_id += 1;
-        let owned = holders.permits_by_owner.entry(owner.clone()).or_default();
-        owned.insert(id, evict);
+        let owner_permits = holders.permits_by_owner.entry(owner.clone()).or_default();
+        owner_permits.insert(id, evict);
 
         Some(Permit {
             owner,
@@ -118,8 +119,13 @@ impl EvictionPool {
         let mut holders = self.holders.lock();
         let owners = holders.permits_by_owner.values_mut();
         let largest_owner = owners
-            .filter(|owned| owned.len() > threshold)
-            .max_by_key(|owned| (owned.len(), Reverse(owned.keys().next().copied())));
+            .filter(|owner_permits| owner_permits.len() > threshold)
+            .max_by_key(|owner_permits| {
+                (
+                    owner_permits.len(),
+                    Reverse(owner_permits.keys().next().copied()),
+                )
+            });
         largest_owner.and_then(BTreeMap::pop_first).is_some()
     }
 }
@@ -141,9 +147,9 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         let permits_by_owner = &mut self.holders.lock().permits_by_owner;
-        if let Some(owned) = permits_by_owner.get_mut(&self.owner) {
-            owned.remove(&self.id);
-            if owned.is_empty() {
+        if let Some(owner_permits) = permits_by_owner.get_mut(&self.owner) {
+            owner_permits.remove(&self.id);
+            if owner_permits.is_empty() {
                 permits_by_owner.remove(&self.owner);
             }
         }

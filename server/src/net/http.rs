@@ -35,6 +35,11 @@ pub(super) struct Http {
     pub(super) draining: CancellationToken,
 }
 
+enum Version {
+    Http1,
+    Http2 { streams_max: u32 },
+}
+
 /// Spawns a task for each HTTP/2 stream, subject to the client's quota.
 #[derive(Clone)]
 struct Executor(Option<Arc<Quota>>);
@@ -45,23 +50,34 @@ impl Http {
         let mut routes = self.routes.clone();
         if connection.client.is_replica() {
             if let Err(error) = raft_runtime::adopt(&mut socket) {
-                return warn!(%error, "failed to move peer connection to the Raft runtime");
+                warn!(%error, "failed to move peer connection to the Raft runtime");
+                return;
             }
             routes = raft_runtime::offload_non_raft(routes, self.main_runtime.clone());
         }
 
         let socket = TokioIo::new(Socket::new(socket, connection.admission.rejections.clone()));
-        let (protocols, streams_max) = match self.port {
-            Port::Main => (Protocols::Both, Some(STREAMS_MAX)),
-            Port::Xds => (Protocols::Grpc, Some(XDS_STREAMS_MAX)),
-            Port::Http => (Protocols::Http, None),
-            Port::Eureka { .. } => (Protocols::Eureka, None),
+        let (protocols, version) = match self.port {
+            Port::Main => (
+                Protocols::Both,
+                Version::Http2 {
+                    streams_max: STREAMS_MAX,
+                },
+            ),
+            Port::Xds => (
+                Protocols::Grpc,
+                Version::Http2 {
+                    streams_max: XDS_STREAMS_MAX,
+                },
+            ),
+            Port::Http => (Protocols::Http, Version::Http1),
+            Port::Eureka { .. } => (Protocols::Eureka, Version::Http1),
         };
         let stack = stack(Arc::clone(connection), protocols, routes);
         let service = service_fn(move |request| stack.clone().oneshot(request));
 
-        let served = match streams_max {
-            Some(streams_max) => Either::Left(
+        let serving = match version {
+            Version::Http2 { streams_max } => Either::Left(
                 http2::Builder::new(Executor(connection.quota.clone()))
                     .timer(TokioTimer::new())
                     .keep_alive_interval(PING_INTERVAL)
@@ -71,7 +87,7 @@ impl Http {
                     .max_concurrent_streams(streams_max)
                     .serve_connection(socket, service),
             ),
-            None => Either::Right(
+            Version::Http1 => Either::Right(
                 http1::Builder::new()
                     .timer(TokioTimer::new())
                     // The Eureka client only recognizes title-case header names.
@@ -86,20 +102,20 @@ impl Http {
             ),
         };
 
-        let mut served = pin!(served);
+        let mut serving = pin!(serving);
         tokio::select! {
-            result = served.as_mut() => return log_error(result),
+            result = serving.as_mut() => return log_error(result),
             () = connection.client.shutdown.cancelled() => {}
             () = self.draining.cancelled() => {}
         }
 
         // Let in-flight requests complete. The client will open another connection for new
         // requests.
-        match served.as_mut().as_pin_mut() {
+        match serving.as_mut().as_pin_mut() {
             Either::Left(http2) => http2.graceful_shutdown(),
             Either::Right(http1) => http1.graceful_shutdown(),
         }
-        log_error(served.await);
+        log_error(serving.await);
     }
 }
 

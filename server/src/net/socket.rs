@@ -70,14 +70,16 @@ impl<S> Socket<S> {
         }
     }
 
-    /// Returns whether to write now. If not, reschedules the task behind the other ready tasks.
-    fn begin_write(&mut self, context: &Context<'_>) -> bool {
+    /// Yields before the first write in a batch, rescheduling the task behind other ready tasks.
+    fn poll_begin_write(&mut self, context: &Context<'_>) -> Poll<()> {
         let has_yielded = self.flush != Flush::Idle;
         self.flush = Flush::Writing;
-        if !has_yielded {
-            context.waker().wake_by_ref();
+        if has_yielded {
+            return Poll::Ready(());
         }
-        has_yielded
+
+        context.waker().wake_by_ref();
+        Poll::Pending
     }
 }
 
@@ -143,9 +145,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if !self.begin_write(context) {
-            return Poll::Pending;
-        }
+        ready!(self.poll_begin_write(context));
         let written = Pin::new(&mut self.socket).poll_write(context, bytes);
         self.unresponsive.enforce(context, written)
     }
@@ -155,9 +155,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
         context: &mut Context<'_>,
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if !self.begin_write(context) {
-            return Poll::Pending;
-        }
+        ready!(self.poll_begin_write(context));
         let written = Pin::new(&mut self.socket).poll_write_vectored(context, bytes);
         self.unresponsive.enforce(context, written)
     }

@@ -22,7 +22,7 @@ use trimtab_registry::replica::ReplicaId;
 
 use crate::config::InitialCluster;
 use crate::net::listener::Acceptor;
-use crate::raft::membership::{Member, cluster_id};
+use crate::raft::membership::{Contact, cluster_id};
 use crate::raft::other_clusters::OtherMember;
 use crate::raft::start;
 use crate::raft::storage::store::Storage;
@@ -104,7 +104,7 @@ pub async fn bootstrap(
             // This replica may have belonged to another cluster before it lost its data. The marker
             // lets it abandon the new cluster if a member of the former cluster makes contact.
             if initial_members.len() == 1 && !is_new_address {
-                markers.write_new(cluster_id(&initial_members))?;
+                markers.write_new_registry(cluster_id(&initial_members))?;
             }
         }
         Decision::Join(cluster_id) => start::join(storage, cluster_id)?,
@@ -149,7 +149,7 @@ async fn decide(
         let response = identify_response(replica, &initial);
         let server = BootstrapServer::open(listener_copy, acceptor, response);
         let decision = poll_until_decided(replica, &initial, &server, acceptor).await;
-        let contact = match &decision {
+        let former_member = match &decision {
             Ok(Decision::Create(initial_members)) => {
                 wait_for_former_cluster(&server, initial_members, listen_for).await
             }
@@ -159,7 +159,7 @@ async fn decide(
         // Close the server before propagating any error, so that the port is free for a restart.
         server.close().await;
         let decision = decision?;
-        let Some(member) = contact else {
+        let Some(member) = former_member else {
             return Ok(decision);
         };
 
@@ -173,7 +173,7 @@ async fn decide(
             member.cluster_id,
             rejoin.display()
         );
-        let members = fetch_members(&member, replica).await;
+        let members = fetch_member_addresses(&member, replica).await;
         markers.write_rejoin(&members)?;
         initial = InitialCluster::Join(members);
     }
@@ -183,7 +183,7 @@ async fn decide(
 /// `listen_for` if this replica is the only initial member.
 async fn wait_for_former_cluster(
     server: &BootstrapServer,
-    initial_members: &BTreeMap<ReplicaId, Member>,
+    initial_members: &BTreeMap<ReplicaId, Contact>,
     listen_for: Duration,
 ) -> Option<OtherMember> {
     let is_only_member = initial_members.len() == 1;
@@ -210,7 +210,7 @@ async fn wait_for_former_cluster(
 }
 
 /// Returns `member`'s address, followed by those of any other voters it reports.
-async fn fetch_members(member: &OtherMember, replica: &NewReplica) -> Vec<String> {
+async fn fetch_member_addresses(member: &OtherMember, replica: &NewReplica) -> Vec<String> {
     let response = identify_at(
         &replica.dialer,
         &member.address,
@@ -252,13 +252,16 @@ async fn poll_until_decided(
     loop {
         let decision = match initial {
             InitialCluster::New(initial_members) => {
-                let others = initial_members.iter().filter(|(id, _)| **id != replica.id);
-                let requests = others.map(|(id, at)| async move { (*id, identify(*id, at).await) });
+                let peers = initial_members.iter().filter(|(id, _)| **id != replica.id);
+                let requests =
+                    peers.map(|(id, address)| async move { (*id, identify(*id, address).await) });
                 let responses = join_all(requests).await.into_iter().collect();
                 decide_new_cluster(replica, initial_members, &responses)?
             }
             InitialCluster::Join(members) => {
-                let requests = members.iter().map(|at| identify(ReplicaId::NONE, at));
+                let requests = members
+                    .iter()
+                    .map(|address| identify(ReplicaId::NONE, address));
                 decide_join(replica, &join_all(requests).await)?
             }
         };

@@ -34,7 +34,7 @@ pub(super) struct EventDispatcher {
     /// When this replica started. Times in `callers.disruptions` are measured from this instant.
     pub(super) started: Instant,
     /// The revision as of the last event batch or snapshot, used to detect route changes.
-    pub(super) published: Revision,
+    pub(super) published_revision: Revision,
 }
 
 impl EventDispatcher {
@@ -64,7 +64,7 @@ impl EventDispatcher {
             self.callers.disruptions.record_route_change(now, name);
         }
 
-        let is_served = service.is_none_or(is_served);
+        let is_served = service.is_none_or(all_active_groups_ready);
         self.callers.disruptions.set_served(now, name, is_served);
         match service {
             Some(service) => self.callers.reports.update_drains(now, service, is_served),
@@ -73,7 +73,7 @@ impl EventDispatcher {
     }
 
     /// Records a service's capacity when instances in its only active group become suspect.
-    fn record_losses(&self, registry: &Registry, events: &[Event]) {
+    fn record_capacity_losses(&self, registry: &Registry, events: &[Event]) {
         let has_weight = |key: &LeaseKey| {
             let Some(service) = registry.service(&key.service) else {
                 return false;
@@ -112,7 +112,7 @@ impl EventDispatcher {
 }
 
 /// Returns whether every active group has a ready instance.
-fn is_served(service: &Service) -> bool {
+fn all_active_groups_ready(service: &Service) -> bool {
     let Some(route) = service.route() else {
         return true;
     };
@@ -158,12 +158,12 @@ impl ApplyListener for EventDispatcher {
         self.instances.keepalives.on_published(registry, &changed);
 
         let previous_revision =
-            std::mem::replace(&mut self.published, registry.applied().revision());
+            std::mem::replace(&mut self.published_revision, registry.applied().revision());
         for service in changed {
             self.update_reports(registry, service, previous_revision);
         }
 
-        self.record_losses(registry, events);
+        self.record_capacity_losses(registry, events);
         self.timeline.on_applied(wall_clock::now(), events);
     }
 
@@ -173,13 +173,13 @@ impl ApplyListener for EventDispatcher {
         self.instances.lessor.lock().on_restored(registry);
         self.instances.keepalives.on_restored(registry);
         self.callers.views.replace(registry);
-        self.published = registry.applied().revision();
+        self.published_revision = registry.applied().revision();
 
         let now = self.started.elapsed();
         for service in registry.services() {
             self.callers
                 .reports
-                .update_drains(now, service, is_served(service));
+                .update_drains(now, service, all_active_groups_ready(service));
         }
     }
 

@@ -115,14 +115,10 @@ impl Ports {
                 dropped_log_lines: config.dropped_log_lines.clone(),
             };
             let mut hosts = config.http_hosts.clone();
-            let advertised = components
-                .cluster
-                .peers
-                .local()
-                .contact
-                .address
-                .rsplit_once(':');
-            hosts.extend(advertised.map(|(host, _)| host.to_owned()));
+            let advertised_address = &components.cluster.peers.local().contact.address;
+            if let Some((host, _port)) = advertised_address.rsplit_once(':') {
+                hosts.push(host.to_owned());
+            }
             tasks.spawn_self_stopping(
                 "http",
                 http.serve(routes::http_port(api.clone(), metrics, hosts)),

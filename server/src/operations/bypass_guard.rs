@@ -59,8 +59,8 @@ impl Operations {
     ) -> Result<Option<String>, StillServing> {
         let registry = self.cluster.raft.registry();
         let service = &view.service;
-        let newest = registry.rollouts().for_service(service).next();
-        if newest.is_some_and(|rollout| rollout.plan.allow_bypass) {
+        let latest_rollout = registry.rollouts().for_service(service).next();
+        if latest_rollout.is_some_and(|rollout| rollout.plan.allow_bypass) {
             return Ok(None);
         }
 
@@ -126,7 +126,9 @@ impl Operations {
 
         let started = Instant::now();
         let first = scrape().await?;
-        first.served.ok_or(SampleError::NoSeries)?;
+        if first.served.is_none() {
+            return Err(SampleError::NoSeries);
+        }
 
         sleep_until(started + SAMPLE_WINDOW).await;
         let second = scrape().await?;

@@ -23,7 +23,7 @@ use crate::convert;
 use crate::errors::{forceable_rejection, from_invalid, unexpected_outcome};
 use crate::monitor::unsupported_settings;
 use crate::operations::Operations;
-use crate::operations::error_rate_guard;
+use crate::operations::error_rate_guard::{self, GuardResult};
 use crate::operations::principal::Principal;
 use crate::operations::teardown_guard::{IDLE_FOR_DEFAULT, InUse, TeardownCheck};
 use crate::raft::transport::query::QUERY_TIMEOUT;
@@ -53,10 +53,13 @@ impl Operations {
             );
         }
 
-        let (rejection, mut notes) = self.check_error_rates(&client, &command).await?;
+        let GuardResult {
+            rejection,
+            mut warnings,
+        } = self.check_error_rates(&client, &command).await?;
         debug!(objection = rejection.as_deref(), "error rate guard checked");
         for shift in &command.shifts {
-            notes.extend(self.instances.imported.lock().warning(&shift.service));
+            warnings.extend(self.instances.imported.lock().warning(&shift.service));
         }
         if let Some(rejection) = &rejection
             && !command.change.force
@@ -71,16 +74,15 @@ impl Operations {
             return Err(unexpected_outcome(&outcome));
         };
 
-        let (revision, changes) = revision_and_changes(&outcome);
-        if changes.is_empty() {
+        if outcome.changes.is_empty() {
             // No route has changed, so there is nothing to warn about.
-            notes.clear();
+            warnings.clear();
         }
         let unsupported = self.unsupported_setting_warnings(&outcome).await;
-        let guard_warnings = rejection.into_iter().chain(notes).chain(unsupported);
+        let guard_warnings = rejection.into_iter().chain(warnings).chain(unsupported);
         Ok(ShiftResponse {
-            revision,
-            changes,
+            revision: outcome.revision.0,
+            changes: route_changes(&outcome),
             warnings: advice::warnings(&outcome.warnings, guard_warnings),
             dry_run,
         })
@@ -119,10 +121,9 @@ impl Operations {
                 error_rate_guard::failing_target_warnings(&status.services, &outcome.changes);
         }
 
-        let (revision, changes) = revision_and_changes(&outcome);
         Ok(RollbackResponse {
-            revision,
-            changes,
+            revision: outcome.revision.0,
+            changes: route_changes(&outcome),
             warnings: advice::warnings(&outcome.warnings, warnings),
             dry_run,
         })
@@ -135,13 +136,7 @@ impl Operations {
         request: TeardownRequest,
     ) -> Result<TeardownResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let idle_for = match request.idle_for {
-            Some(idle_for) => Some(trimtab_proto::duration::parse(&idle_for).ok_or_else(|| {
-                let seconds = format_args!("{} s", idle_for.seconds);
-                from_invalid(Invalid::new("idle_for", seconds, "must not be negative"))
-            })?),
-            None => None,
-        };
+        let idle_for = parse_idle_for(&request)?;
         let ignores_alarms = request.ignore_alarms;
         let mut command = convert::parse_teardown(request, client.identity(), wall_clock::now())
             .map_err(from_invalid)?;
@@ -156,13 +151,13 @@ impl Operations {
         // Do a dry run before running the guards. If both the state machine and a guard would
         // reject the teardown, the state machine's error is more precise.
         let planned = self
-            .execute_as(&client, Command::Teardown(command.clone()), true)
+            .dry_run_as(&client, Command::Teardown(command.clone()))
             .await?;
         let Outcome::TornDown { groups, .. } = &planned else {
             return Err(unexpected_outcome(&planned));
         };
 
-        let mut notes = Vec::new();
+        let mut guard_warnings = Vec::new();
         let mut eureka_instances = 0;
         for group in groups {
             let mut group_teardown = Teardown {
@@ -175,13 +170,13 @@ impl Operations {
                 .await
                 .inspect_err(|status| debug!(reason = status.message(), "teardown rejected"))?;
             debug!(service = %group_teardown.service, group = %group_teardown.group, "teardown guards passed");
-            notes.extend(warnings);
+            guard_warnings.extend(warnings);
             command.expected = group_teardown.expected;
 
             let count = self.count_eureka_instances(&group_teardown);
             if count > 0 {
                 eureka_instances += count;
-                notes.push(format!(
+                guard_warnings.push(format!(
                     "Eureka instances can't be stopped remotely; stop the {count} in {} manually",
                     group_teardown.group
                 ));
@@ -206,7 +201,7 @@ impl Operations {
                 revision: revision.0,
                 groups: groups.iter().map(ToString::to_string).collect(),
                 instances: instances.saturating_sub(eureka_instances),
-                warnings: advice::warnings(&warnings, notes),
+                warnings: advice::warnings(&warnings, guard_warnings),
                 dry_run,
             }),
             other => Err(unexpected_outcome(&other)),
@@ -282,15 +277,14 @@ impl Operations {
         Ok(result?)
     }
 
-    /// Checks whether `shift` sends more traffic to a significantly worse release. Returns the
-    /// rejection message, if any, and warnings.
+    /// Checks whether `shift` sends more traffic to a significantly worse release.
     ///
     /// The state machine can't check this, because load isn't replicated.
     async fn check_error_rates(
         &self,
         client: &Principal,
         shift: &Shift,
-    ) -> Result<(Option<String>, Vec<String>), Status> {
+    ) -> Result<GuardResult, Status> {
         // Skip services with a live rollout. For those services, either the state machine rejects
         // the shift with a better error, or the shift is a fix that this guard must not block.
         let registry = self.cluster.raft.registry();
@@ -325,16 +319,16 @@ impl Operations {
                 .disruptions
                 .time_until_settled(now, name)
                 .is_zero();
-            if error_rate_guard::has_findings(&earlier_requests.evidence(
-                &view,
-                load.for_service(name),
-                is_settled,
-            )) {
+            let evidence = earlier_requests.evidence(&view, load.for_service(name), is_settled);
+            if error_rate_guard::has_findings(&evidence) {
                 with_findings.insert(name, (view, earlier_requests, is_settled));
             }
         }
         if with_findings.is_empty() {
-            return Ok((None, warnings));
+            return Ok(GuardResult {
+                rejection: None,
+                warnings,
+            });
         }
 
         // The error rate guard needs the resulting weights, but a request for an even share doesn't
@@ -343,9 +337,14 @@ impl Operations {
         // guards. They still apply to the real command.
         let mut plan = shift.clone();
         plan.change.force = true;
-        let changes = match self.execute_as(client, Command::Shift(plan), true).await? {
+        let changes = match self.dry_run_as(client, Command::Shift(plan)).await? {
             Outcome::Shifted(planned) if planned.effect == Effect::Changed => planned.changes,
-            _ => return Ok((None, warnings)),
+            _ => {
+                return Ok(GuardResult {
+                    rejection: None,
+                    warnings,
+                });
+            }
         };
 
         let mut rejection = None;
@@ -360,7 +359,10 @@ impl Operations {
                 warnings.extend(result.warnings);
             }
         }
-        Ok((rejection, warnings))
+        Ok(GuardResult {
+            rejection,
+            warnings,
+        })
     }
 
     /// Returns warnings for the changed settings that connected callers don't support.
@@ -521,14 +523,24 @@ fn log_routes(routed: &RouteUpdate) {
     }
 }
 
-/// Converts a route update to the revision and changes for a response.
-pub(super) fn revision_and_changes(routed: &RouteUpdate) -> (u64, Vec<RouteChange>) {
-    let changes = routed
+/// Converts a route update's changes for a response.
+pub(super) fn route_changes(routed: &RouteUpdate) -> Vec<RouteChange> {
+    routed
         .changes
         .iter()
         .map(|change| convert::change(change))
-        .collect();
-    (routed.revision.0, changes)
+        .collect()
+}
+
+fn parse_idle_for(request: &TeardownRequest) -> Result<Option<Duration>, Status> {
+    let Some(idle_for) = &request.idle_for else {
+        return Ok(None);
+    };
+    let duration = trimtab_proto::duration::parse(idle_for).ok_or_else(|| {
+        let seconds = format_args!("{} s", idle_for.seconds);
+        from_invalid(Invalid::new("idle_for", seconds, "must not be negative"))
+    })?;
+    Ok(Some(duration))
 }
 
 pub(super) fn is_dry_run(options: Option<&ChangeOptions>) -> bool {

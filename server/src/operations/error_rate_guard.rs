@@ -100,22 +100,31 @@ pub(crate) fn worse_control_warnings(
     before: &Registry,
     changes: &[Arc<RouteChange>],
 ) -> Vec<String> {
-    let warnings = changes.iter().filter_map(|change| {
-        let newest = before.rollouts().for_service(&change.service).next();
-        let rollout = newest.filter(|rollout| rollout.is_under_analysis())?;
+    changes
+        .iter()
+        .filter_map(|change| worse_control_warning(before, change))
+        .collect()
+}
 
-        let mut services = rollout
-            .canaries
-            .iter()
-            .zip(stored_checkpoint(rollout).services);
-        let (_, stored) = services.find(|(canary, _)| {
-            canary.service == change.service && weight_delta(change, &canary.group) < 0
-        })?;
+fn worse_control_warning(before: &Registry, change: &RouteChange) -> Option<String> {
+    let rollout = before.rollouts().for_service(&change.service).next()?;
+    if !rollout.is_under_analysis() {
+        return None;
+    }
 
-        let problem = stored.analysis?.control_problem;
-        (!problem.is_empty()).then(|| format!("this could make things worse: {problem}"))
-    });
-    warnings.collect()
+    let mut canaries = rollout
+        .canaries
+        .iter()
+        .zip(stored_checkpoint(rollout).services);
+    let (_, checkpoint) = canaries.find(|(canary, _)| {
+        canary.service == change.service && weight_delta(change, &canary.group) < 0
+    })?;
+
+    let problem = checkpoint.analysis?.control_problem;
+    if problem.is_empty() {
+        return None;
+    }
+    Some(format!("this could make things worse: {problem}"))
 }
 
 /// Warns about moving traffic to a release that has an error rate alarm.
@@ -129,11 +138,11 @@ pub(crate) fn failing_target_warnings(
             .iter()
             .find(|status| status.service == change.service.as_str());
         for alarm in status.iter().flat_map(|status| &status.alarms) {
-            let gains = alarm
+            let gains_weight = alarm
                 .group
                 .parse()
                 .is_ok_and(|group| weight_delta(change, &group) > 0);
-            if gains && alarm.kind() == AlarmKind::ReleaseHighErrorRate {
+            if gains_weight && alarm.kind() == AlarmKind::ReleaseHighErrorRate {
                 warnings.push(format!("this could make things worse: {}", alarm.message));
             }
         }

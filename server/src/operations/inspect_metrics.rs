@@ -106,10 +106,14 @@ fn request_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
         .filter(|(route, _)| route.as_ref() != OTHER)
         .count();
 
-    let all = scrape.since(&Scrape::default()).unwrap_or_default();
-    let micros: f64 = all.requests.rows().map(|row| row.sums.micros as f64).sum();
-    let mean =
-        (micros > 0.0).then(|| format!("{:.1} ms", micros / 1e3 / requests.requests() as f64));
+    let totals = scrape.since(&Scrape::default()).unwrap_or_default();
+    let total_micros: f64 = totals
+        .requests
+        .rows()
+        .map(|row| row.sums.micros as f64)
+        .sum();
+    let mean_millis = total_micros / 1e3 / requests.requests() as f64;
+    let mean_latency = (total_micros > 0.0).then(|| format!("{mean_millis:.1} ms"));
 
     vec![
         served,
@@ -122,7 +126,7 @@ fn request_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
         row(
             "latency",
             "latency",
-            mean,
+            mean_latency,
             &format!("enable {} with the same route labels", series.sum),
         ),
     ]
@@ -146,40 +150,45 @@ fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> 
         row(metric.noun(), signal, value(metric), &advice)
     };
 
-    let mut rows = vec![metric_row(Metric::Cpu, "cpu")];
-    if value(Metric::Compiler).and(value(Metric::Cpu)).is_some() {
-        "not analyzed during JVM warmup".clone_into(&mut rows[0].advice);
+    let mut cpu_row = metric_row(Metric::Cpu, "cpu");
+    let is_jvm = value(Metric::Compiler).is_some();
+    if is_jvm && value(Metric::Cpu).is_some() {
+        "not analyzed during JVM warmup".clone_into(&mut cpu_row.advice);
     }
+    let mut rows = vec![cpu_row];
 
-    let outgoing = Peer::ALL
+    let outbound_rows: Vec<_> = Peer::ALL
         .map(Metric::Outgoing)
         .into_iter()
-        .filter(|metric| value(*metric).is_some());
-    rows.extend(outgoing.map(|metric| metric_row(metric, "outbound-requests")));
-    if rows.len() == 1 {
+        .filter(|metric| value(*metric).is_some())
+        .map(|metric| metric_row(metric, "outbound-requests"))
+        .collect();
+    if outbound_rows.is_empty() {
         let advice = "enable Spring Boot, OpenTelemetry or gRPC client metrics, or specify your own with \
              --counter";
         rows.push(row("outbound requests", "outbound-requests", None, advice));
     }
 
+    rows.extend(outbound_rows);
     rows.extend(Metric::GAUGES.map(|metric| metric_row(metric, "resource-growth")));
 
-    let indexed = counters.iter().enumerate();
-    rows.extend(indexed.map(|(index, counter)| {
-        let mut row = row(
+    for (index, counter) in counters.iter().enumerate() {
+        let mut counter_row = row(
             &counter.series,
             "counters",
             value(Metric::Named(index)),
             "check the metric name; no series matches it",
         );
-        if row.found == "0" {
-            row.advice = "the counter is still zero, or no series matches these labels".to_owned();
+        if counter_row.found == "0" {
+            counter_row.advice =
+                "the counter is still zero, or no series matches these labels".to_owned();
         }
-        row
-    }));
+        rows.push(counter_row);
+    }
     rows
 }
 
+/// Builds a row. `signals` is space-separated, and `if_missing` is the advice for an absent metric.
 fn row(name: &str, signals: &str, found: Option<String>, if_missing: &str) -> InspectedMetric {
     InspectedMetric {
         name: name.to_owned(),

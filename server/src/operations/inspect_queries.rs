@@ -44,7 +44,7 @@ impl Operations {
         let queries = self
             .queries
             .iter()
-            .map(|query| self.inspect_query(query, &name, &control.name));
+            .map(|(query_name, query)| self.inspect_query(query_name, query, &name, &control.name));
         Ok(InspectQueriesResponse {
             queries: join_all(queries).await,
         })
@@ -67,7 +67,7 @@ impl Operations {
         // Do a dry run to find the controls. Skip the queries when joining a running rollout, so
         // that a deploy job can rejoin while Prometheus is down.
         let dry_run = self
-            .execute_as(client, Command::StartRollout(start.clone()), true)
+            .dry_run_as(client, Command::StartRollout(start.clone()))
             .await?;
         let Outcome::Rollout {
             rollout,
@@ -79,14 +79,14 @@ impl Operations {
         };
 
         let mut inspections = Vec::new();
-        for query in self
+        for (name, query) in self
             .queries
             .iter()
             .filter(|(name, _)| start.plan.queries.contains(name))
         {
             for canary in &rollout.canaries {
                 if let Some(control) = canary.controls.first() {
-                    inspections.push(self.inspect_query(query, &canary.service, control));
+                    inspections.push(self.inspect_query(name, query, &canary.service, control));
                 }
             }
         }
@@ -104,7 +104,8 @@ impl Operations {
 
     async fn inspect_query(
         &self,
-        (name, query): (&String, &Query),
+        name: &str,
+        query: &Query,
         service: &ServiceName,
         group: &GroupName,
     ) -> InspectedQuery {
@@ -114,7 +115,7 @@ impl Operations {
         let promql = query.render(service.as_str(), group.as_str());
         let response = timeout(TIMEOUT, self.prometheus.query(&promql, wall_clock::now())).await;
 
-        let (result, found) = match response {
+        let (result, summary) = match response {
             Ok(Ok(Some(0.0))) if query.must_not_fall() => (
                 QueryResult::Empty,
                 format!("returned 0, so a drop can't be detected. {ADVICE}"),
@@ -133,9 +134,9 @@ impl Operations {
         };
 
         InspectedQuery {
-            name: name.clone(),
+            name: name.to_owned(),
             result: result.into(),
-            message: format!("query `{name}` for {service} {group} {found}"),
+            message: format!("query `{name}` for {service} {group} {summary}"),
         }
     }
 }

@@ -63,6 +63,16 @@ impl Principal {
 }
 
 impl Operations {
+    /// Checks that `client` may run `command`, and returns its outcome without applying it.
+    pub(super) async fn dry_run_as(
+        &self,
+        client: &Principal,
+        command: Command,
+    ) -> Result<Outcome, Status> {
+        let dry_run = true;
+        self.execute_as(client, command, dry_run).await
+    }
+
     /// Like [`Operations::execute`], but first checks that `client` may make the change.
     pub(super) async fn execute_as(
         &self,
@@ -129,17 +139,17 @@ fn authorize(
         Command::UpdateRollout(request) => {
             // Check the latest rollout even if it has finished, because an abort can still roll it
             // back.
-            let newest = registry.rollouts().for_service(&request.service).next();
-            require_with_rollout(&request.service, newest)?;
+            let latest_rollout = registry.rollouts().for_service(&request.service).next();
+            require_with_rollout(&request.service, latest_rollout)?;
 
             // Call `check_release` before `pin_rollout`, which adds a rollout ID to the request.
             // Otherwise, `check_release` would assume that the client had supplied the ID.
-            if let Some(newest) = newest {
+            if let Some(latest_rollout) = latest_rollout {
                 registry
-                    .check_release(newest, request)
+                    .check_release(latest_rollout, request)
                     .map_err(|rejection| from_rejection(rejection.into()))?;
             }
-            pin_rollout(request, newest.map(Arc::as_ref))
+            pin_rollout(request, latest_rollout.map(Arc::as_ref))
         }
         Command::Teardown(request) => {
             require_service(&request.service)?;
@@ -247,8 +257,11 @@ fn require_owner(
 
 /// Sets the request's `expected_id` to the rollout that was authorized, so that the request can't
 /// affect a rollout that starts later.
-fn pin_rollout(request: &mut UpdateRollout, checked: Option<&Rollout>) -> Result<(), Status> {
-    let rejection = match checked.map(|rollout| rollout.id) {
+fn pin_rollout(
+    request: &mut UpdateRollout,
+    authorized_rollout: Option<&Rollout>,
+) -> Result<(), Status> {
+    let rejection = match authorized_rollout.map(|rollout| rollout.id) {
         Some(id) if request.expected_id.is_none_or(|expected| expected <= id) => {
             request.expected_id.get_or_insert(id);
             return Ok(());

@@ -122,7 +122,7 @@ fn parse_value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, QueryErro
 
     let result = &response["data"]["result"];
     let series = result.as_array().map_or(&[][..], Vec::as_slice);
-    let pair = match (response["data"]["resultType"].as_str(), series) {
+    let sample = match (response["data"]["resultType"].as_str(), series) {
         (Some("scalar"), _) => result,
         (Some("vector"), []) => return Ok(None),
         (Some("vector"), [only]) => &only["value"],
@@ -132,7 +132,8 @@ fn parse_value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, QueryErro
         }
     };
 
-    match pair[1].as_str().and_then(|text| text.parse::<f64>().ok()) {
+    // A sample is a `[timestamp, "value"]` array.
+    match sample[1].as_str().and_then(|text| text.parse::<f64>().ok()) {
         // A window with no traffic divides by zero, which yields NaN or occasionally infinity.
         Some(value) if !value.is_finite() => Ok(None),
         Some(value @ 0.0..) => Ok(Some(value)),

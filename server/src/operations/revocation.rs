@@ -111,35 +111,39 @@ impl Operations {
 /// enough to authenticate.
 fn parse_identities(text: &str) -> Result<Vec<Identity>, Status> {
     let identity = Identity::parse(text).map_err(from_invalid)?;
-    let names = match text.strip_prefix("dns:") {
-        Some(names) => names.split(',').map(|name| {
-            let name = name.to_ascii_lowercase();
-            format!("dns:{name}")
-        }),
-        None if text.contains("://") => return Ok(vec![identity]),
-        None => {
-            let rule = "must be an identity such as spiffe://trimtab/operator/ann or dns:cart.corp";
-            return Err(from_invalid(Invalid::new("identity", text, rule)));
-        }
-    };
-    names
-        .map(|name| Identity::parse(&name).map_err(from_invalid))
-        .collect()
+    if let Some(names) = text.strip_prefix("dns:") {
+        return names
+            .split(',')
+            .map(|name| format!("dns:{}", name.to_ascii_lowercase()))
+            .map(|name| Identity::parse(&name).map_err(from_invalid))
+            .collect();
+    }
+    if text.contains("://") {
+        return Ok(vec![identity]);
+    }
+
+    let rule = "must be an identity such as spiffe://trimtab/operator/ann or dns:cart.corp";
+    Err(from_invalid(Invalid::new("identity", text, rule)))
 }
 
 /// Counts the connections from `identities` across all replicas, falling back to the local count on
 /// timeout.
 async fn count_connections(operations: &Operations, identities: &[Identity]) -> u32 {
-    let clients = match timeout(COUNT_TIMEOUT, clients::list_all(&operations.monitor, false)).await
+    let plaintext_only = false;
+    let clients = match timeout(
+        COUNT_TIMEOUT,
+        clients::list_all(&operations.monitor, plaintext_only),
+    )
+    .await
     {
         Ok(all) => all.clients,
-        Err(_) => clients::list_local(&operations.monitor, false).clients,
+        Err(_) => clients::list_local(&operations.monitor, plaintext_only).clients,
     };
 
     let is_affected = |client: &&ConnectedClient| {
-        let found = Identity::parse(&client.identity);
+        let client_identity = Identity::parse(&client.identity);
         let is_revoked = |name: &str| identities.iter().any(|revoked| revoked.as_str() == name);
-        found.is_ok_and(|identity| identity.names().any(|name| is_revoked(&name)))
+        client_identity.is_ok_and(|identity| identity.names().any(|name| is_revoked(&name)))
     };
     clients
         .iter()
@@ -163,16 +167,16 @@ fn filter_by_role(
     };
 
     let has_role = |identity: &Identity| tls.roles.role(&identity.as_str().into()).is_some();
-    let (accepted, others): (Vec<_>, Vec<_>) = identities.into_iter().partition(has_role);
-    if accepted.is_empty()
-        && let Some(identity) = others.first()
+    let (with_role, without_role): (Vec<_>, Vec<_>) = identities.into_iter().partition(has_role);
+    if with_role.is_empty()
+        && let Some(identity) = without_role.first()
     {
         return Err(Status::failed_precondition(format!(
             "{identity} has no role, so there is nothing to revoke. To list connected \
              identities: trimtab auth clients"
         )));
     }
-    Ok(accepted)
+    Ok(with_role)
 }
 
 fn is_replica(operations: &Operations, identity: &Identity) -> bool {
@@ -196,22 +200,22 @@ fn ensure_not_member(operations: &Operations, identity: &Identity) -> Result<(),
 
     let status = operations.cluster.raft.status();
     let members = &status.borrow().members.membership;
-    let own_identity = Identity::parse(tls.credentials.current().identity().as_str());
-    let is_own =
-        own_identity.is_ok_and(|parsed| parsed.names().any(|name| name == identity.as_str()));
-    let own_role = tls.roles.role(tls.credentials.current().identity());
+    let local_identity = Identity::parse(tls.credentials.current().identity().as_str());
+    let is_local_identity =
+        local_identity.is_ok_and(|parsed| parsed.names().any(|name| name == identity.as_str()));
+    let local_role = tls.roles.role(tls.credentials.current().identity());
 
     let reason = match tls.roles.role(&identity.as_str().into()) {
         Some(Role::Replica(Some(id))) if members.get(ReplicaId(id)).is_some() => format!(
             "{identity} belongs to replica {id}, which is still a member. Remove it first: \
                  trimtab cluster remove {id}"
         ),
-        Some(Role::Replica(_)) if own_role == Some(Role::Replica(None)) => {
+        Some(Role::Replica(_)) if local_role == Some(Role::Replica(None)) => {
             "cannot revoke an identity that all replicas share. Rotate the CA instead: see \
                  docs/guides/certificates.md"
                 .to_owned()
         }
-        _ if is_own => {
+        _ if is_local_identity => {
             format!("cannot revoke {identity} because this replica's own certificate uses it")
         }
         _ => return Ok(()),

@@ -4,6 +4,7 @@ use tonic::Status;
 use trimtab_proto::v1::{Alarm, AlarmKind, DescribeRequest};
 use trimtab_registry::command::Teardown;
 use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::service::Service;
 
 use crate::errors::overridable_rejection;
 use crate::operations::Operations;
@@ -12,36 +13,34 @@ impl Operations {
     /// Rejects the teardown if the group's successor has an error rate or latency alarm, or hasn't
     /// passed its latest bake.
     pub(super) async fn check_rollback_target(&self, teardown: &Teardown) -> Result<(), Status> {
-        let Teardown { service, group, .. } = teardown;
+        let Teardown {
+            service: name,
+            group,
+            ..
+        } = teardown;
 
         let registry = self.cluster.raft.registry();
-        let successor = registry.service(service).and_then(|service| {
-            let mut weighted = service.route()?.weights.iter().map(|(name, _)| name);
-            weighted.find(|new| {
-                service.is_older(group, new) && service.replaced_by(new).any(|old| old == group)
-            })
-        });
-        let Some(successor) = successor else {
+        let Some(service) = registry.service(name) else {
+            return Ok(());
+        };
+        let Some(successor) = find_successor(service, group) else {
             return Ok(());
         };
 
-        let unpassed = registry
-            .service(service)
-            .and_then(|service| registry.unpassed_bake(service, successor));
-        let problem = match unpassed {
+        let problem = match registry.unpassed_bake(service, successor) {
             Some(bake) => format!(
                 "the latest bake of {successor} didn't pass ({})",
                 bake.state
             ),
-            None => match self.find_alarm(service, successor).await? {
-                Some(alarm) => format!("service {service} has an alarm: {}", alarm.message),
+            None => match self.find_alarm(name, successor).await? {
+                Some(alarm) => format!("service {name} has an alarm: {}", alarm.message),
                 None => return Ok(()),
             },
         };
 
         let message = format!(
             "{group} may be needed for a rollback because {problem}. To roll back now: trimtab \
-             rollback {service} {successor}"
+             rollback {name} {successor}"
         );
         Err(overridable_rejection("ignore_alarms", message))
     }
@@ -64,4 +63,12 @@ impl Operations {
             _ => false,
         }))
     }
+}
+
+/// Returns the newer, active group that replaced `group`.
+fn find_successor<'a>(service: &'a Service, group: &GroupName) -> Option<&'a GroupName> {
+    let mut active_groups = service.route()?.weights.iter().map(|(name, _)| name);
+    active_groups.find(|new| {
+        service.is_older(group, new) && service.replaced_by(new).any(|old| old == group)
+    })
 }

@@ -66,7 +66,9 @@ pub(crate) async fn run(operations: Arc<Operations>, term: u64) {
     loop {
         ticks.tick().await;
         // Finished tasks stay in the set until they are joined.
-        while tasks.try_join_next().map(propagate_panic).is_some() {}
+        while let Some(result) = tasks.try_join_next() {
+            propagate_panic(result);
+        }
 
         for target in due_queries(&operations) {
             spawn_query(&operations, target, &mut tasks);
@@ -165,7 +167,8 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
         }
         Some((targets, decisions))
     };
-    let Some(Some((targets, decisions))) = propagate_panic(spawn_blocking(analyze).await) else {
+    let analysis = propagate_panic(spawn_blocking(analyze).await).flatten();
+    let Some((targets, decisions)) = analysis else {
         // Either the task never ran or the term has ended.
         return Vec::new();
     };
@@ -207,30 +210,46 @@ async fn services_with_lagging_pollers(
     registry: &Registry,
     services: &[ServiceName],
 ) -> Vec<ServiceName> {
-    let Some(seconds) = operations.callers.connected.polling_ack_window_seconds() else {
+    let Some(window_seconds) = operations.callers.connected.polling_ack_window_seconds() else {
         return Vec::new();
     };
 
-    let recent = services.iter().filter_map(|name| {
-        let newest = registry.service(name)?.history().next()?;
-        let age = wall_clock::now().abs_diff(newest.at);
-        (age.as_secs() < seconds.into()).then(|| (name.clone(), newest.revision.0))
-    });
-    let (mut recent, revisions): (Vec<_>, Vec<_>) = recent.unzip();
-    if recent.is_empty() {
+    let mut changed_services = Vec::new();
+    let mut revisions = Vec::new();
+    for name in services {
+        let Some(change) = registry
+            .service(name)
+            .and_then(|service| service.history().next())
+        else {
+            continue;
+        };
+        let age = wall_clock::now().abs_diff(change.at);
+        if age.as_secs() < window_seconds.into() {
+            changed_services.push(name.clone());
+            revisions.push(change.revision.0);
+        }
+    }
+    if changed_services.is_empty() {
         return Vec::new();
     }
 
     // On timeout, assume that every recently changed service has lagging callers.
     if let Ok(acks) = timeout(
         POLL_TIMEOUT,
-        operations.callers.ack_collector.count(&recent, revisions),
+        operations
+            .callers
+            .ack_collector
+            .count(&changed_services, revisions),
     )
     .await
     {
-        recent.retain(|service| acks.count(service).lowest_behind.contains_key(&seconds));
+        changed_services.retain(|service| {
+            acks.count(service)
+                .lowest_behind
+                .contains_key(&window_seconds)
+        });
     }
-    recent
+    changed_services
 }
 
 async fn propose(operations: Arc<Operations>, command: MoveRollout) {

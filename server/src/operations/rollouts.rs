@@ -1,5 +1,7 @@
 //! Starts, pauses, resumes, promotes and aborts rollouts.
 
+use std::sync::Arc;
+
 use tonic::Status;
 use tracing::debug;
 use trimtab_proto::v1::{
@@ -7,24 +9,21 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::command::Command;
 use trimtab_registry::outcome::{Outcome, RouteUpdate};
+use trimtab_registry::revision::Revision;
+use trimtab_registry::rollout::Rollout;
 use trimtab_rollout::Forecast;
 
 use crate::advice;
 use crate::convert;
 use crate::errors::{from_invalid, unexpected_outcome};
 use crate::operations::Operations;
-use crate::operations::changes::{is_dry_run, revision_and_changes};
+use crate::operations::changes::{is_dry_run, route_changes};
 use crate::operations::error_rate_guard;
 use crate::operations::principal::Principal;
 use crate::wall_clock;
 
-/// The outcome of a rollout command, converted for the response.
-struct RolloutOutcome {
-    rollout: v1::Rollout,
-    /// Whether the request joined a rollout that was already running.
-    joined: bool,
-    routed: RouteUpdate,
-}
+/// The revision of a change that was planned but not applied.
+const DRY_RUN_REVISION: Revision = Revision(0);
 
 impl Operations {
     /// Starts a rollout, or joins a running rollout that has the same canaries.
@@ -53,42 +52,40 @@ impl Operations {
         }
         let query_warnings = self.test_queries(&client, &command).await?;
 
-        let requested = command.plan.clone();
+        let requested_plan = command.plan.clone();
         let outcome = self
             .execute_as(&client, Command::StartRollout(command), dry_run)
             .await?;
         let Outcome::Rollout {
-            rollout: started, ..
-        } = &outcome
+            rollout,
+            joined,
+            routed: route_update,
+        } = outcome
         else {
             return Err(unexpected_outcome(&outcome));
         };
 
-        let signals = trimtab_rollout::signal_rules(&started.plan);
+        let signals = trimtab_rollout::signal_rules(&rollout.plan);
         let needs_own_bake =
-            started.is_bake() && started.is_live() && !started.plan.covers(&requested);
+            rollout.is_bake() && rollout.is_live() && !rollout.plan.covers(&requested_plan);
         let forecast = Forecast::new(
             &self.cluster.raft.registry(),
-            started,
+            &rollout,
             &self.monitor.request_history(),
             wall_clock::now(),
         );
         let warnings = query_warnings.into_iter().chain(forecast.warnings);
 
-        let RolloutOutcome {
-            mut rollout,
-            joined,
-            routed: outcome,
-        } = self.describe_outcome(outcome).await?;
+        let mut description = self.describe_after_update(&rollout, &route_update).await;
         self.monitor
-            .warn_about_unreported_traffic(&mut rollout)
+            .warn_about_unreported_traffic(&mut description)
             .await;
         Ok(StartRolloutResponse {
-            rollout: Some(rollout),
+            rollout: Some(description),
             joined,
             signals,
-            changes: revision_and_changes(&outcome).1,
-            warnings: advice::warnings(&outcome.warnings, warnings),
+            changes: route_changes(&route_update),
+            warnings: advice::warnings(&route_update.warnings, warnings),
             forecast: forecast.summary,
             needs_own_bake,
             dry_run,
@@ -106,49 +103,50 @@ impl Operations {
             .map_err(from_invalid)?;
         debug!(service = %command.service, action = ?command.action, dry_run, "rollout update requested");
 
-        let before = self.cluster.raft.registry();
+        let registry_before = self.cluster.raft.registry();
         let outcome = self
             .execute_as(&client, Command::UpdateRollout(command), dry_run)
             .await?;
 
-        let RolloutOutcome {
-            rollout,
-            routed: outcome,
-            ..
-        } = self.describe_outcome(outcome).await?;
-        let warnings = error_rate_guard::worse_control_warnings(&before, &outcome.changes);
-        Ok(UpdateRolloutResponse {
-            rollout: Some(rollout),
-            changes: revision_and_changes(&outcome).1,
-            warnings: advice::warnings(&outcome.warnings, warnings),
-            dry_run,
-        })
-    }
-
-    async fn describe_outcome(&self, outcome: Outcome) -> Result<RolloutOutcome, Status> {
         let Outcome::Rollout {
             rollout,
-            joined,
-            routed,
+            routed: route_update,
+            ..
         } = outcome
         else {
             return Err(unexpected_outcome(&outcome));
         };
 
-        let registry = self.cluster.raft.registry();
-        let description = self
-            .monitor
-            .describe_rollouts(&registry, &[&rollout], None)
-            .await;
-        let mut description = description.into_iter().next().unwrap_or_default();
+        let description = self.describe_after_update(&rollout, &route_update).await;
+        let warnings =
+            error_rate_guard::worse_control_warnings(&registry_before, &route_update.changes);
+        Ok(UpdateRolloutResponse {
+            rollout: Some(description),
+            changes: route_changes(&route_update),
+            warnings: advice::warnings(&route_update.warnings, warnings),
+            dry_run,
+        })
+    }
 
-        // A dry run (revision 0) doesn't update the registry, so take the new weights from the
-        // outcome.
-        for change in routed
+    /// Describes `rollout` with the weights it has after `route_update`.
+    async fn describe_after_update(
+        &self,
+        rollout: &Arc<Rollout>,
+        route_update: &RouteUpdate,
+    ) -> v1::Rollout {
+        let registry = self.cluster.raft.registry();
+        let descriptions = self
+            .monitor
+            .describe_rollouts(&registry, &[rollout], None)
+            .await;
+        let mut description = descriptions.into_iter().next().unwrap_or_default();
+
+        // A dry run doesn't update the registry, so take the new weights from its changes.
+        let dry_run_changes = route_update
             .changes
             .iter()
-            .filter(|change| change.revision.0 == 0)
-        {
+            .filter(|change| change.revision == DRY_RUN_REVISION);
+        for change in dry_run_changes {
             let mut targets = rollout.canaries.iter().zip(&mut description.targets);
             if let Some((canary, target)) =
                 targets.find(|(canary, _)| canary.service == change.service)
@@ -156,11 +154,6 @@ impl Operations {
                 target.basis_points = change.after.weights.get(&canary.group);
             }
         }
-
-        Ok(RolloutOutcome {
-            rollout: description,
-            joined,
-            routed,
-        })
+        description
     }
 }

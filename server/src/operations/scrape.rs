@@ -92,14 +92,14 @@ impl Scraper {
         let _permit = pool.acquire(SCRAPE_TIMEOUT).await?;
 
         let started = Instant::now();
-        let mut bytes = 0;
+        let mut bytes_read = 0;
         let result = timeout(
             SCRAPE_TIMEOUT,
-            self.read(pool, &target.instance, &target.counters, &mut bytes),
+            self.fetch_and_parse(pool, &target.instance, &target.counters, &mut bytes_read),
         )
         .await;
 
-        target.is_expensive = started.elapsed() > SLOW_THRESHOLD || bytes > LARGE_BYTES;
+        target.is_expensive = started.elapsed() > SLOW_THRESHOLD || bytes_read > LARGE_BYTES;
         result.unwrap_or(Err(ScrapeError::Timeout))
     }
 
@@ -114,33 +114,34 @@ impl Scraper {
         let _permit = self.on_demand.acquire(max_wait).await?;
         timeout(
             max_wait,
-            self.read(&self.on_demand, instance, counters, &mut 0),
+            self.fetch_and_parse(&self.on_demand, instance, counters, &mut 0),
         )
         .await
         .unwrap_or(Err(ScrapeError::Timeout))
     }
 
-    async fn read(
+    /// Scrapes an instance, updating `bytes_read` as it goes so that the count survives a timeout.
+    async fn fetch_and_parse(
         &self,
         pool: &Pool,
         instance: &Instance,
         counters: &[Selector],
-        bytes: &mut usize,
+        bytes_read: &mut usize,
     ) -> Result<Scrape, ScrapeError> {
         let endpoint = Endpoint::from_instance(instance)?;
         let (mut body, _connection) = self.connector.get(&endpoint).await?;
 
         let mut parser = Parser::new(endpoint.probes, counters.to_vec());
-        let mut large = None;
+        let mut large_permit = None;
         while let Some(frame) = body.frame().await {
             let data = frame
                 .map_err(request_error)?
                 .into_data()
                 .unwrap_or_default();
-            *bytes += data.len();
+            *bytes_read += data.len();
             pool.charge(data.len());
-            if *bytes > LARGE_BYTES && large.is_none() {
-                large = Some(pool.large.try_acquire().map_err(|_| ScrapeError::Skipped)?);
+            if *bytes_read > LARGE_BYTES && large_permit.is_none() {
+                large_permit = Some(pool.large.try_acquire().map_err(|_| ScrapeError::Skipped)?);
             }
 
             parser.feed(&data)?;
@@ -175,9 +176,9 @@ impl Pool {
         }
     }
 
-    fn charge(&self, bytes: usize) {
+    fn charge(&self, bytes_read: usize) {
         let mut refilled_at = self.refilled_at.lock();
         *refilled_at = Instant::now().max(*refilled_at)
-            + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND);
+            + Duration::from_secs_f64(bytes_read as f64 / BYTES_PER_SECOND);
     }
 }

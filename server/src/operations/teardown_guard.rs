@@ -81,20 +81,7 @@ impl TeardownCheck<'_> {
             )));
         }
 
-        let group_name = service.for_group(group);
-        let by_name: Vec<_> = group_name
-            .iter()
-            .flat_map(|name| callers.callers_of(name))
-            .collect();
-        if let Some(caller) = by_name.first() {
-            return Err(InUse::ByName(format!(
-                "{group}.{service} is addressed directly by {}, including {} on replica {}. Stop \
-                 these callers first",
-                pluralize(by_name.len(), "caller"),
-                quoted(&caller.name),
-                caller.replica,
-            )));
-        }
+        self.check_not_addressed_by_name(callers)?;
 
         let in_flight = requests_in_flight(&callers.in_flight(service, group));
         if let Some(in_flight) = &in_flight
@@ -116,17 +103,7 @@ impl TeardownCheck<'_> {
                  respond. Try again"
             )));
         }
-        let load = load.for_service(service).groups.get(&Some(group.clone()));
-        if let Some(age) = load.and_then(|load| load.last_request_age)
-            && age < self.idle_for
-        {
-            return Err(InUse::Transient(format!(
-                "{service} {group} received a request {:.1} s ago and must be idle for {:.1} s. \
-                 Wait, or use a shorter --idle-for",
-                age.as_secs_f64(),
-                self.idle_for.as_secs_f64(),
-            )));
-        }
+        self.check_idle(load)?;
 
         let warning = in_flight.map(|in_flight| {
             format!(
@@ -137,6 +114,45 @@ impl TeardownCheck<'_> {
         });
         warnings.extend(warning);
         Ok(warnings)
+    }
+
+    fn check_not_addressed_by_name(&self, callers: &ClusterAcks) -> Result<(), InUse> {
+        let service = self.service;
+        let group = self.group;
+
+        let group_name = service.for_group(group);
+        let by_name: Vec<_> = group_name
+            .iter()
+            .flat_map(|name| callers.callers_of(name))
+            .collect();
+        if let Some(caller) = by_name.first() {
+            return Err(InUse::ByName(format!(
+                "{group}.{service} is addressed directly by {}, including {} on replica {}. Stop \
+                 these callers first",
+                pluralize(by_name.len(), "caller"),
+                quoted(&caller.name),
+                caller.replica,
+            )));
+        }
+        Ok(())
+    }
+
+    fn check_idle(&self, load: &ClusterLoad) -> Result<(), InUse> {
+        let service = self.service;
+        let group = self.group;
+
+        let group_load = load.for_service(service).groups.get(&Some(group.clone()));
+        if let Some(age) = group_load.and_then(|load| load.last_request_age)
+            && age < self.idle_for
+        {
+            return Err(InUse::Transient(format!(
+                "{service} {group} received a request {:.1} s ago and must be idle for {:.1} s. \
+                 Wait, or use a shorter --idle-for",
+                age.as_secs_f64(),
+                self.idle_for.as_secs_f64(),
+            )));
+        }
+        Ok(())
     }
 }
 

@@ -28,7 +28,7 @@ use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Revision;
 
 use super::entry::{EntryError, malformed};
-use super::membership::{MEMBERS_MAX, Member, Record, VOTERS_MAX, member_violation};
+use super::membership::{Contact, MEMBERS_MAX, Record, VOTERS_MAX, member_violation};
 use super::storage::error::readmit_steps;
 
 const WHAT: &str = "a membership change";
@@ -47,7 +47,7 @@ pub enum Change {
     Add {
         id: ReplicaId,
         /// The new replica's address and disk ID.
-        member: Member,
+        member: Contact,
     },
     Promote {
         id: ReplicaId,
@@ -186,7 +186,7 @@ pub fn entry_cluster_change(entry: &Entry) -> Result<Option<ClusterChange>, Entr
 #[derive(Clone, PartialEq, prost::Message)]
 struct ConfChangeContext {
     #[prost(btree_map = "uint64, message", tag = 1)]
-    added: BTreeMap<u64, Member>,
+    added: BTreeMap<u64, Contact>,
     #[prost(message, optional, tag = 2)]
     record: Option<Record>,
 }
@@ -196,7 +196,7 @@ struct ConfChangeContext {
 pub(super) struct ConfChangeEntry {
     /// The configuration change that Raft applies.
     pub(super) conf: ConfChangeV2,
-    pub(super) added: BTreeMap<ReplicaId, Member>,
+    pub(super) added: BTreeMap<ReplicaId, Contact>,
     /// The history record, or `None` for the entry that Raft appends to leave a joint
     /// configuration.
     pub(super) record: Option<Record>,
@@ -207,7 +207,7 @@ impl ConfChangeEntry {
     /// leaves a joint configuration.
     pub(super) fn new(
         steps: &[(ConfChangeType, ReplicaId)],
-        added: BTreeMap<ReplicaId, Member>,
+        added: BTreeMap<ReplicaId, Contact>,
         record: Option<Record>,
     ) -> Self {
         let context = ConfChangeContext {
@@ -351,9 +351,9 @@ pub(super) fn check_voters(voters: usize) -> Result<(), ChangeError> {
 mod tests {
     use super::*;
 
-    fn added(id: u64, address: &str, disk_id: u64) -> BTreeMap<ReplicaId, Member> {
+    fn added(id: u64, address: &str, disk_id: u64) -> BTreeMap<ReplicaId, Contact> {
         let address = address.to_owned();
-        BTreeMap::from([(ReplicaId(id), Member { address, disk_id })])
+        BTreeMap::from([(ReplicaId(id), Contact { address, disk_id })])
     }
 
     #[test]

@@ -58,7 +58,7 @@ pub(super) const READS_MAX: usize = 2;
 
 mod health;
 mod leadership;
-mod members;
+pub mod members;
 pub mod sender;
 mod step;
 
@@ -182,8 +182,8 @@ impl Handle {
         let started = Instant::now();
         let deadline = started + LEADER_TIMEOUT;
         // Every result is `NotLeader` until a leader accepts the command.
-        let rejected = |_| Err(ProposeError::NotLeader { leader: None });
-        let mut results: Vec<_> = commands.iter().map(rejected).collect();
+        let not_leader = |_| Err(ProposeError::NotLeader { leader: None });
+        let mut results: Vec<_> = commands.iter().map(not_leader).collect();
         // Indexes of the commands that no leader has accepted yet.
         let mut unaccepted: Vec<usize> = (0..commands.len()).collect();
 
@@ -299,11 +299,11 @@ impl Handle {
         let registry = self.registry();
         // The closure owns the permit because a blocking read keeps running after its future is
         // dropped, and must still count against the limit.
-        let done = spawn_blocking(move || {
+        let task = spawn_blocking(move || {
             let _permit = permit;
             read(&registry)
         });
-        done.await.map_err(|_| self.stopped_error())
+        task.await.map_err(|_| self.stopped_error())
     }
 
     /// Checks that the queue has room for this many instance changes.
@@ -424,15 +424,15 @@ impl Handle {
         let mut status = self.inner.status.clone();
         let is_decided =
             |status: &ConsensusStatus| status.leader().is_some() || status.fatal.is_some();
-        let has_leader = async {
-            // Drop the watch guard within this block, since it can't be held across an await.
-            let has_leader = status.wait_for(is_decided).await;
-            has_leader.is_ok_and(|status| status.fatal.is_none())
-        };
-        match timeout_at(deadline, has_leader).await {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(self.stopped_error()),
-            Err(_) => Err(self.unavailable_error()),
+        let result = timeout_at(deadline, status.wait_for(is_decided)).await;
+        // Drop the watch guard first, because building an error borrows the status again.
+        let is_running = result
+            .map(|status| status.is_ok_and(|status| status.fatal.is_none()))
+            .map_err(|_elapsed| self.unavailable_error())?;
+        if is_running {
+            Ok(())
+        } else {
+            Err(self.stopped_error())
         }
     }
 
@@ -444,12 +444,13 @@ impl Handle {
         // Add this input's weight before checking the total, so that concurrent requests can't
         // claim the same capacity. The weight is subtracted again if the input can't be queued.
         let prior_weight = queued_weight.fetch_add(weight, Ordering::Relaxed);
-        let queued =
-            if weight == 0 || prior_weight + weight <= priority.queue_capacity(CLIENT_WEIGHT_MAX) {
-                self.inner.inputs.try_send(input)
-            } else {
-                Err(TrySendError::Full(input))
-            };
+        let capacity = priority.queue_capacity(CLIENT_WEIGHT_MAX);
+        let has_room = weight == 0 || prior_weight + weight <= capacity;
+        let queued = if has_room {
+            self.inner.inputs.try_send(input)
+        } else {
+            Err(TrySendError::Full(input))
+        };
 
         queued.map_err(|error| {
             queued_weight.fetch_sub(weight, Ordering::Relaxed);
@@ -489,15 +490,15 @@ impl Handle {
             .filter(|id| !table.get(id).is_some_and(PeerState::is_responsive))
             .map(|id| id.to_string())
             .collect();
-        let others = match unresponsive.as_slice() {
+        let cause = match unresponsive.as_slice() {
             [] => format!("a leader election is in progress (term {})", status.term),
             [id] => format!("replica {id} is not responding"),
             several => format!("replicas {} are not responding", several.join(", ")),
         };
 
         let reason = match &status.halted {
-            Some(reason) => format!("{others}; replica {}: {reason}", status.id),
-            None => others,
+            Some(reason) => format!("{cause}; replica {}: {reason}", status.id),
+            None => cause,
         };
         ProposeError::Unavailable { reason }
     }

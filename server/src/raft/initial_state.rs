@@ -9,7 +9,7 @@ use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 
 use super::entry::encode_state;
-use super::membership::{Member, Membership};
+use super::membership::{Contact, Membership};
 use crate::raft::storage::records::LogPosition;
 use crate::raft::storage::recovery::PersistedState;
 
@@ -17,7 +17,7 @@ use crate::raft::storage::recovery::PersistedState;
 ///
 /// This is a snapshot at index 1 and term 1, with an empty registry and every initial member as a
 /// voter. All members compute the same snapshot, so their logs match from the start.
-pub fn bootstrap_state(initial_members: &BTreeMap<ReplicaId, Member>) -> PersistedState {
+pub fn bootstrap_state(initial_members: &BTreeMap<ReplicaId, Contact>) -> PersistedState {
     let mut registry = Registry::new();
     registry.skip(Position { index: 1, term: 1 });
     bootstrap_state_with(initial_members, &registry, 0)
@@ -26,7 +26,7 @@ pub fn bootstrap_state(initial_members: &BTreeMap<ReplicaId, Member>) -> Persist
 /// Like [`bootstrap_state`], but starts from an existing `registry` and its log position.
 /// `restored_from` is the ID of the cluster that the registry was saved from.
 pub fn bootstrap_state_with(
-    initial_members: &BTreeMap<ReplicaId, Member>,
+    initial_members: &BTreeMap<ReplicaId, Contact>,
     registry: &Registry,
     restored_from: u64,
 ) -> PersistedState {

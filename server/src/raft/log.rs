@@ -134,14 +134,19 @@ impl Log {
     }
 
     /// Returns the last entry to discard after taking a snapshot at index `applied`. Some of the
-    /// entries that the snapshot covers are kept: at most `entries` of them, totaling at most
-    /// `bytes`.
-    pub fn compaction_point(&self, applied: u64, entries: u64, bytes: u64) -> Option<LogPosition> {
+    /// entries that the snapshot covers are kept: at most `entries_max` of them, totaling at most
+    /// `bytes_max`.
+    pub fn compaction_point(
+        &self,
+        applied: u64,
+        entries_max: u64,
+        bytes_max: u64,
+    ) -> Option<LogPosition> {
         let mut index = applied;
         let mut kept_bytes = 0;
-        while index > self.base.index && applied - index < entries {
+        while index > self.base.index && applied - index < entries_max {
             kept_bytes += entry_size(self.entry(index)?);
-            if kept_bytes > bytes {
+            if kept_bytes > bytes_max {
                 break;
             }
             index -= 1;
@@ -187,17 +192,17 @@ impl raft::Storage for Log {
 
         let max_size = max_size.into().unwrap_or(raft::NO_LIMIT);
         let mut size: u64 = 0;
-        let mut taken = Vec::new();
+        let mut entries = Vec::new();
         for index in low..high {
             let entry = self.entry(index).ok_or(StorageError::Unavailable)?;
             size = size.saturating_add(entry_size(entry));
             // Always return at least one entry, or an oversized entry would block replication.
-            if size > max_size && !taken.is_empty() {
+            if size > max_size && !entries.is_empty() {
                 break;
             }
-            taken.push(entry.clone());
+            entries.push(entry.clone());
         }
-        Ok(taken)
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {

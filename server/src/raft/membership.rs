@@ -13,7 +13,7 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Actor, Author, Identity, Reason};
 use trimtab_registry::timestamp::Timestamp;
 
-pub use crate::raft::transport::Member;
+pub use crate::raft::transport::Contact;
 
 /// Maximum number of voters. Any more would slow down every write for no practical gain in safety.
 pub const VOTERS_MAX: usize = 9;
@@ -110,7 +110,7 @@ pub fn could_change_without(id: ReplicaId, roles: &ConfState) -> bool {
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 struct MemberEntry {
     #[prost(message, required, tag = 1)]
-    member: Member,
+    member: Contact,
     /// The index of the entry that added the member.
     #[prost(uint64, tag = 2)]
     since: u64,
@@ -129,7 +129,7 @@ struct Removed {
 impl Membership {
     /// Creates the initial membership, effective from index 1. `restored_from` is the original
     /// cluster's ID when restoring a snapshot, and 0 otherwise.
-    pub fn new(initial_members: &BTreeMap<ReplicaId, Member>, restored_from: u64) -> Self {
+    pub fn new(initial_members: &BTreeMap<ReplicaId, Contact>, restored_from: u64) -> Self {
         let mut membership = Self {
             restored_from,
             ..Self::default()
@@ -146,11 +146,11 @@ impl Membership {
         self.restored_from
     }
 
-    pub fn get(&self, id: ReplicaId) -> Option<&Member> {
+    pub fn get(&self, id: ReplicaId) -> Option<&Contact> {
         self.members.get(&id.0).map(|entry| &entry.member)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (ReplicaId, &Member)> {
+    pub fn iter(&self) -> impl Iterator<Item = (ReplicaId, &Contact)> {
         self.members
             .iter()
             .map(|(id, entry)| (ReplicaId(*id), &entry.member))
@@ -214,7 +214,7 @@ impl Membership {
     pub(super) fn apply(
         &mut self,
         index: u64,
-        added: BTreeMap<ReplicaId, Member>,
+        added: BTreeMap<ReplicaId, Contact>,
         conf: &ConfState,
     ) {
         for (id, member) in added {
@@ -227,7 +227,7 @@ impl Membership {
             .filter(|id| !contains_member(conf, ReplicaId(*id)))
         {
             if let Some(entry) = self.members.remove(&id) {
-                let Member { address, disk_id } = entry.member;
+                let Contact { address, disk_id } = entry.member;
                 self.removed.push(Removed {
                     id,
                     disk_id,
@@ -240,7 +240,7 @@ impl Membership {
         self.removed.drain(..excess);
     }
 
-    fn add(&mut self, id: ReplicaId, member: Member, since: u64) {
+    fn add(&mut self, id: ReplicaId, member: Contact, since: u64) {
         self.members.insert(id.0, MemberEntry { member, since });
     }
 
@@ -302,7 +302,7 @@ impl Members {
 }
 
 /// Returns the reason a member is invalid, if any.
-pub(super) fn member_violation(id: ReplicaId, member: &Member) -> Option<String> {
+pub(super) fn member_violation(id: ReplicaId, member: &Contact) -> Option<String> {
     if id == ReplicaId::NONE || member.disk_id == 0 {
         return Some(format!(
             "replica ID ({id}) and disk ID ({:016x}) must both be nonzero",
@@ -311,8 +311,12 @@ pub(super) fn member_violation(id: ReplicaId, member: &Member) -> Option<String>
     }
 
     let length = member.address.len();
-    (length == 0 || length > ADDRESS_BYTES_MAX)
-        .then(|| format!("replica {id}'s address has an invalid length ({length} bytes)"))
+    if length == 0 || length > ADDRESS_BYTES_MAX {
+        return Some(format!(
+            "replica {id}'s address has an invalid length ({length} bytes)"
+        ));
+    }
+    None
 }
 
 /// Returns whether `id` is a learner, an incoming voter or an outgoing voter in `conf`.
@@ -350,11 +354,11 @@ pub(super) fn conf_state_violation(conf: &ConfState) -> Option<&'static str> {
         return Some("a replica cannot be both a voter and a learner");
     }
 
-    let all_leave = conf
+    let only_outgoing_are_demoted = conf
         .learners_next
         .iter()
         .all(|id| conf.voters_outgoing.contains(id));
-    if overlap(&conf.learners_next, &conf.voters) || !all_leave {
+    if overlap(&conf.learners_next, &conf.voters) || !only_outgoing_are_demoted {
         return Some("only outgoing voters can become learners");
     }
     if conf.auto_leave && conf.voters_outgoing.is_empty() {
@@ -365,7 +369,7 @@ pub(super) fn conf_state_violation(conf: &ConfState) -> Option<&'static str> {
 
 /// Returns the cluster ID, a nonzero XXH3-64 hash of the initial members' replica and disk IDs. The
 /// cluster ID is unique because disk IDs are random.
-pub fn cluster_id(initial_members: &BTreeMap<ReplicaId, Member>) -> u64 {
+pub fn cluster_id(initial_members: &BTreeMap<ReplicaId, Contact>) -> u64 {
     let mut bytes = Vec::with_capacity(initial_members.len() * 16);
     for (id, member) in initial_members {
         bytes.extend_from_slice(&id.0.to_le_bytes());
@@ -378,14 +382,14 @@ pub fn cluster_id(initial_members: &BTreeMap<ReplicaId, Member>) -> u64 {
 mod tests {
     use super::*;
 
-    fn member(disk_id: u64) -> Member {
-        Member {
+    fn member(disk_id: u64) -> Contact {
+        Contact {
             address: format!("replica-{disk_id}:1"),
             disk_id,
         }
     }
 
-    fn initial_members(list: &[(u64, u64)]) -> BTreeMap<ReplicaId, Member> {
+    fn initial_members(list: &[(u64, u64)]) -> BTreeMap<ReplicaId, Contact> {
         let members = list
             .iter()
             .map(|(id, disk)| (ReplicaId(*id), member(*disk)));
@@ -420,7 +424,7 @@ mod tests {
         let mut moved = initial_members(&[(1, 7), (2, 8)]);
         moved.insert(
             ReplicaId(2),
-            Member {
+            Contact {
                 address: "elsewhere:1".to_owned(),
                 disk_id: 8,
             },

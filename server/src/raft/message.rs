@@ -123,9 +123,9 @@ fn check_shape(kind: MessageType, message: &Message) -> Result<(), MessageError>
         MessageType::MsgPropose => proposal_violation(message),
         MessageType::MsgAppend => append_violation(message),
         MessageType::MsgSnapshot => snapshot_violation(message),
-        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => (message.entries.len() != 1)
-            .then(|| "expected exactly one entry containing the read ID".to_owned()),
-        _ => (!message.entries.is_empty()).then(|| "expected no entries".to_owned()),
+        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => read_violation(message),
+        _ if message.entries.is_empty() => None,
+        _ => Some("expected no entries".to_owned()),
     };
 
     match violation.or_else(|| term_violation(kind, message)) {
@@ -168,6 +168,13 @@ fn proposal_violation(message: &Message) -> Option<String> {
             .err()
             .map(|error| error.to_string())
     })
+}
+
+fn read_violation(message: &Message) -> Option<String> {
+    match message.entries.len() {
+        1 => None,
+        _ => Some("expected exactly one entry containing the read ID".to_owned()),
+    }
 }
 
 fn append_violation(message: &Message) -> Option<String> {
@@ -214,8 +221,10 @@ fn snapshot_violation(message: &Message) -> Option<String> {
     if let Some(violation) = conf_state_violation(members) {
         return Some(format!("invalid membership: {violation}"));
     }
-    (!contains_member(members, ReplicaId(message.to)))
-        .then(|| "the membership does not include the receiver".to_owned())
+    if !contains_member(members, ReplicaId(message.to)) {
+        return Some("the membership does not include the receiver".to_owned());
+    }
+    None
 }
 
 fn kind_name(kind: MessageType) -> &'static str {

@@ -24,7 +24,7 @@ use super::error::FatalError;
 use super::log::{Log, entry_size};
 use super::log_hashes::LogHashes;
 use super::logger;
-use super::membership::{Member, Members, Membership, conf_state_violation};
+use super::membership::{Contact, Members, Membership, conf_state_violation};
 use super::message::MessageError;
 use super::snapshot::SnapshotJob;
 use super::status::Role;
@@ -56,7 +56,7 @@ mod local_progress;
 mod snapshots;
 
 use conf_change::UnconfirmedChange;
-use divergence::Divergence;
+use divergence::{Divergence, Verdict};
 use fast_election::FastElection;
 use follower_progress::FollowerProgress;
 pub(super) use snapshots::decode_snapshot_message;
@@ -240,8 +240,8 @@ impl Replica {
     ///
     /// Returns an error if the message is rejected or reveals that this replica must stop.
     pub fn step(&mut self, disk_id: u64, mut message: Message) -> Result<(), StepError> {
-        self.check_sender(disk_id, &message)?;
-        if !self.compare_logs(&message)? {
+        self.admit_sender(disk_id, &message)?;
+        if self.compare_logs(&message)? == Verdict::Ignore {
             return Ok(());
         }
 
@@ -291,7 +291,7 @@ impl Replica {
     }
 
     /// Rejects messages with an invalid sender or term, and records the sender's activity.
-    fn check_sender(&mut self, disk_id: u64, message: &Message) -> Result<(), MessageError> {
+    fn admit_sender(&mut self, disk_id: u64, message: &Message) -> Result<(), MessageError> {
         let from = ReplicaId(message.from);
         if from == ReplicaId::NONE || from == self.id() {
             return Err(MessageError::NotAMember { from });
@@ -356,10 +356,7 @@ impl Replica {
             })
             .collect();
 
-        let mut message = Message::default();
-        message.set_msg_type(MessageType::MsgPropose);
-        message.from = self.id().0;
-        message.set_entries(entries);
+        let message = proposal_message(self.id(), entries);
         self.node.step(message).map_err(|_| ProposalDropped::Full)
     }
 
@@ -396,12 +393,7 @@ impl Replica {
         self.node.report_unreachable(peer.0);
     }
 
-    pub fn report_snapshot(&mut self, peer: ReplicaId, arrived: bool) {
-        let status = if arrived {
-            SnapshotStatus::Finish
-        } else {
-            SnapshotStatus::Failure
-        };
+    pub fn report_snapshot(&mut self, peer: ReplicaId, status: SnapshotStatus) {
         self.node.report_snapshot(peer.0, status);
     }
 
@@ -506,6 +498,14 @@ pub fn is_accepted_from_any_sender(kind: MessageType) -> bool {
         kind,
         MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
     ) || is_vote_request(kind)
+}
+
+fn proposal_message(from: ReplicaId, entries: Vec<Entry>) -> Message {
+    let mut message = Message::default();
+    message.set_msg_type(MessageType::MsgPropose);
+    message.from = from.0;
+    message.set_entries(entries);
+    message
 }
 
 fn is_vote_request(kind: MessageType) -> bool {

@@ -47,9 +47,23 @@ impl OtherMember {
 /// The most recent evidence of other clusters.
 #[derive(Debug, Default)]
 pub struct OtherClusters {
-    member: watch::Sender<Option<(OtherMember, Instant)>>,
-    request: watch::Sender<Option<(OtherRequest, Instant)>>,
+    member: watch::Sender<Option<Received<OtherMember>>>,
+    request: watch::Sender<Option<Received<OtherRequest>>>,
     peer: watch::Sender<Option<OtherPeer>>,
+}
+
+/// A value and the time it arrived.
+#[derive(Clone, Debug)]
+pub(crate) struct Received<T> {
+    pub(crate) value: T,
+    at: Instant,
+}
+
+impl<T> Received<T> {
+    fn now(value: T) -> Self {
+        let at = Instant::now();
+        Self { value, at }
+    }
 }
 
 /// A replica in `--peers` or `--join` that belongs to another cluster.
@@ -79,17 +93,17 @@ pub fn is_in_use(registry: &Registry) -> bool {
 impl OtherClusters {
     /// Records a Raft message from another cluster's member.
     pub fn record_member(&self, member: OtherMember) {
-        self.member.send_replace(Some((member, Instant::now())));
+        self.member.send_replace(Some(Received::now(member)));
     }
 
     /// Records an instance request addressed to another cluster.
     pub fn record_request(&self, cluster_id: u64, client: String) {
         let request = OtherRequest { cluster_id, client };
-        self.request.send_replace(Some((request, Instant::now())));
+        self.request.send_replace(Some(Received::now(request)));
     }
 
     /// Returns a receiver that's notified of every message from another cluster's member.
-    pub(crate) fn members(&self) -> watch::Receiver<Option<(OtherMember, Instant)>> {
+    pub(crate) fn watch_members(&self) -> watch::Receiver<Option<Received<OtherMember>>> {
         self.member.subscribe()
     }
 
@@ -113,7 +127,7 @@ impl OtherClusters {
     }
 }
 
-fn recent<T: Clone>(latest: &watch::Sender<Option<(T, Instant)>>) -> Option<T> {
-    let (value, at) = latest.borrow().clone()?;
+fn recent<T: Clone>(latest: &watch::Sender<Option<Received<T>>>) -> Option<T> {
+    let Received { value, at } = latest.borrow().clone()?;
     (at.elapsed() < RECENT_WINDOW).then_some(value)
 }

@@ -131,14 +131,14 @@ impl PendingProposals {
     /// Fails all pending proposals with an unknown outcome.
     pub(super) fn fail(&mut self, reason: &str) {
         for proposal in mem::take(&mut self.proposals).into_values() {
-            let _ = proposal.reply.send(Err(unknown(reason)));
+            let _ = proposal.reply.send(Err(unknown_outcome(reason)));
         }
     }
 
     /// Fails all pending membership changes with an unknown outcome.
     pub(super) fn fail_changes(&mut self, reason: &str) {
         for (_, reply) in self.changes.drain() {
-            let _ = reply.send(Err(unknown(reason)));
+            let _ = reply.send(Err(unknown_outcome(reason)));
         }
     }
 }
@@ -154,7 +154,7 @@ impl Drop for PendingProposals {
     }
 }
 
-fn unknown(reason: &str) -> ProposeError {
+fn unknown_outcome(reason: &str) -> ProposeError {
     ProposeError::Unknown {
         reason: reason.to_owned(),
     }

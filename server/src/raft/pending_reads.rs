@@ -77,9 +77,9 @@ impl PendingReads {
         self.last_id
     }
 
-    /// Records the index that must be applied before `read` completes.
-    pub(super) fn set_index(&mut self, read: u64, index: u64) {
-        if let Some(read) = self.reads.get_mut(&read) {
+    /// Records the index that must be applied before read `id` completes.
+    pub(super) fn set_index(&mut self, id: u64, index: u64) {
+        if let Some(read) = self.reads.get_mut(&id) {
             // A retried request can get two responses, so keep the first index. It already covers
             // everything committed before the read began, and waiting for a later index would only
             // add latency.

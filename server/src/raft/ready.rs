@@ -40,6 +40,20 @@ pub struct AppliedProposal {
     pub result: Result<Outcome, Rejection>,
 }
 
+/// A membership change and the log index at which it was applied.
+#[derive(Debug, Clone, Copy)]
+pub struct AppliedChange {
+    pub id: ProposalId,
+    pub index: u64,
+}
+
+/// The log index that must be applied before a linearizable read completes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReadIndex {
+    pub read_id: u64,
+    pub index: u64,
+}
+
 /// The results of a saved batch.
 #[derive(Debug, Default)]
 pub struct Effects {
@@ -50,12 +64,12 @@ pub struct Effects {
     pub events: Vec<Event>,
     /// The proposals that were applied, with their results.
     pub applied_proposals: Vec<AppliedProposal>,
-    /// Read IDs, each with the index that must be applied before the read completes.
-    pub reads: Vec<(u64, u64)>,
+    /// The linearizable reads that Raft has confirmed.
+    pub reads: Vec<ReadIndex>,
     pub role_changed: bool,
     pub members_changed: bool,
-    /// Completed membership changes and their log indexes.
-    pub completed_changes: Vec<(ProposalId, u64)>,
+    /// Membership changes that a majority now knows about.
+    pub completed_changes: Vec<AppliedChange>,
 }
 
 /// A local snapshot to commit, and how far to compact the log.

@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raft::SnapshotStatus;
 use raft::eraftpb::HardState;
 use tokio::sync::watch;
 use trimtab_registry::replica::ReplicaId;
@@ -119,12 +120,12 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// during the first few rounds. A sole voter campaigns right away.
     pub fn start(
         config: &ReplicaConfig,
-        restored: PersistedState,
+        persisted: PersistedState,
         mut parts: Parts<S, O, C>,
     ) -> Result<Self, FatalError> {
-        let durable_hard_state = restored.hard_state;
-        let durable_end = LogEnd::from_persisted(&restored);
-        let replica = Replica::new(config, restored)?;
+        let durable_hard_state = persisted.hard_state;
+        let durable_end = LogEnd::from_persisted(&persisted);
+        let replica = Replica::new(config, persisted)?;
 
         parts.listener.restored(replica.registry());
         parts.transport.set_members(replica.membership());
@@ -272,26 +273,26 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     }
 
     fn handle_inputs(&mut self, inputs: impl IntoIterator<Item = Input>) -> Result<(), FatalError> {
-        let mut gathered = RoundInputs::default();
+        let mut round = RoundInputs::default();
         for input in inputs.into_iter().take(ROUND_INPUTS_MAX) {
-            self.handle_input(input, &mut gathered)?;
+            self.handle_input(input, &mut round)?;
             // Check the size before dequeuing the next input, because an input can't be put back.
-            if gathered.proposed_bytes >= ROUND_BYTES_MAX {
+            if round.proposed_bytes >= ROUND_BYTES_MAX {
                 break;
             }
         }
 
-        self.propose(gathered.expiries);
-        self.try_propose(gathered.priority_proposals, Priority::High);
-        self.try_propose(gathered.proposals, Priority::Normal);
+        self.propose(round.expiries);
+        self.try_propose(round.priority_proposals, Priority::High);
+        self.try_propose(round.proposals, Priority::Normal);
 
-        if let Some(read) = self.reads.add(gathered.reads) {
+        if let Some(read) = self.reads.add(round.reads) {
             self.request_read(read);
         }
         Ok(())
     }
 
-    fn handle_input(&mut self, input: Input, gathered: &mut RoundInputs) -> Result<(), FatalError> {
+    fn handle_input(&mut self, input: Input, round: &mut RoundInputs) -> Result<(), FatalError> {
         if self.halted.is_some() {
             return self.handle_while_halted(input);
         }
@@ -314,18 +315,18 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             Input::ExpireLeases(_, reply) if self.replica.role() != Role::Leader => {
                 let _ = reply.send(Err(self.rejection(ProposalDropped::NoLeader)));
             }
-            Input::ExpireLeases(command, reply) => gathered.expiries.push((command, reply)),
+            Input::ExpireLeases(command, reply) => round.expiries.push((command, reply)),
             Input::Propose(proposals) => {
                 let bytes = proposals.iter().map(|(command, _)| command.len());
-                gathered.proposed_bytes += bytes.sum::<usize>();
-                gathered.proposals.extend(proposals);
+                round.proposed_bytes += bytes.sum::<usize>();
+                round.proposals.extend(proposals);
             }
             Input::ProposePriority(proposals) => {
                 let bytes = proposals.iter().map(|(command, _)| command.len());
-                gathered.proposed_bytes += bytes.sum::<usize>();
-                gathered.priority_proposals.extend(proposals);
+                round.proposed_bytes += bytes.sum::<usize>();
+                round.priority_proposals.extend(proposals);
             }
-            Input::Read(reply) => gathered.reads.push(reply),
+            Input::Read(reply) => round.reads.push(reply),
             Input::Change(change, record, reply) => {
                 self.handle_member_change(&change, record, reply)
             }
@@ -342,7 +343,12 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             Input::Report(Report::Unreachable(peer)) => self.replica.report_unreachable(peer),
             Input::Report(Report::ProcessExited(peer)) => self.replica.report_process_exited(peer),
             Input::Report(Report::SnapshotFinished { peer, arrived }) => {
-                self.replica.report_snapshot(peer, arrived);
+                let status = if arrived {
+                    SnapshotStatus::Finish
+                } else {
+                    SnapshotStatus::Failure
+                };
+                self.replica.report_snapshot(peer, status);
             }
             Input::Stop => {
                 let has_successor = self.replica.transfer_leadership(None).is_ok();
@@ -375,10 +381,10 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             replies.push((id, reply));
         }
 
-        let rejected = self.replica.propose(commands).err();
+        let drop_reason = self.replica.propose(commands).err();
         for (id, reply) in replies {
             let _entered = id.span().entered();
-            match rejected {
+            match drop_reason {
                 None => {
                     tracing::debug!(
                         leader = %self.replica.leader_id(),
@@ -428,9 +434,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         match reason {
             ProposalDropped::NoLeader => {
                 let leader = self.replica.leader_id();
-                let is_other = leader != ReplicaId::NONE && leader != self.replica.id();
+                let is_peer = leader != ReplicaId::NONE && leader != self.replica.id();
                 ProposeError::NotLeader {
-                    leader: is_other.then_some(leader),
+                    leader: is_peer.then_some(leader),
                 }
             }
             ProposalDropped::Full => ProposeError::Overloaded {

@@ -16,7 +16,7 @@ use trimtab_registry::replica::ReplicaId;
 use super::config::ReplicaConfig;
 use super::error::FatalError;
 use super::handle::{CLIENT_WEIGHT_MAX, Handle, Inner, READS_MAX};
-use super::membership::{Member, cluster_id};
+use super::membership::{Contact, cluster_id};
 use super::message::{self, MessageError};
 use super::snapshot_thread;
 use super::status::Role;
@@ -31,7 +31,7 @@ use crate::raft::storage::error::StorageError;
 use crate::raft::storage::private_files::replace_file;
 use crate::raft::storage::recovery::PersistedState;
 use crate::raft::storage::store::Storage;
-use crate::raft::transport::Peers;
+use crate::raft::transport::{Peers, QueueFull};
 use crate::tasks::panic_message;
 
 /// Input queue capacity. It exceeds the client request limit so that peer heartbeats get through
@@ -80,18 +80,19 @@ pub fn start<O: ApplyListener + Send + 'static>(
     }
 
     let identity = storage.identity();
-    let saved = storage.load()?.ok_or(StartError::NotBootstrapped {
+    let persisted = storage.load()?.ok_or(StartError::NotBootstrapped {
         id: identity.replica(),
     })?;
-    message::check_entries(&saved)?;
+    message::check_entries(&persisted)?;
 
     let (inputs, input_receiver) = sync_channel(INPUTS_MAX);
     let reports = inputs.clone();
     let streams = peers.open_streams(move |report| {
-        let queued = reports.try_send(Input::Report(report));
-        // Only ask for a retry if the queue is full, since a closed queue will never accept the
-        // report.
-        !matches!(queued, Err(TrySendError::Full(_)))
+        match reports.try_send(Input::Report(report)) {
+            Err(TrySendError::Full(_)) => Err(QueueFull),
+            // A closed queue will never accept the report, so don't ask for a retry.
+            Ok(()) | Err(TrySendError::Disconnected(_)) => Ok(()),
+        }
     });
 
     let sync_times = storage.sync_times();
@@ -100,7 +101,7 @@ pub fn start<O: ApplyListener + Send + 'static>(
         listener,
         transport: streams,
     };
-    let ready_handler = ReadyHandler::start(&config, saved, parts)?;
+    let ready_handler = ReadyHandler::start(&config, persisted, parts)?;
     let (status, status_receiver) = watch::channel(ready_handler.status());
     let registry = ready_handler.registry();
 
@@ -123,12 +124,12 @@ pub fn start<O: ApplyListener + Send + 'static>(
         ticker: Ticker::new(config.tick_interval, Instant::now()),
     };
 
-    let ended = stopped.clone();
+    let thread_stopped = stopped.clone();
     thread::Builder::new()
         .name("trimtab-consensus".to_owned())
         .spawn(move || {
             run(raft_loop);
-            ended.cancel();
+            thread_stopped.cancel();
         })?;
 
     Ok(Handle::new(Inner {
@@ -151,10 +152,10 @@ pub fn start<O: ApplyListener + Send + 'static>(
 /// The `raft` crate panics on invariant violations, so panics are reported as fatal errors too.
 /// `Node::failed` returns the error, and `trimtab serve` then shuts down gracefully.
 fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
-    let ended = catch_unwind(AssertUnwindSafe(|| raft_loop.run()))
+    let result = catch_unwind(AssertUnwindSafe(|| raft_loop.run()))
         .unwrap_or_else(|panic| Err(FatalError::Panicked(panic_message(panic.as_ref()))));
 
-    if let Err(diverged @ FatalError::Diverged { .. }) = &ended {
+    if let Err(diverged @ FatalError::Diverged { .. }) = &result {
         let directory = raft_loop.ready_handler.parts().store.path();
         let file = directory.join(DIVERGED_FILE);
         if let Err(error) = replace_file(&file, diverged.to_string().as_bytes()) {
@@ -162,7 +163,7 @@ fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
         }
     }
 
-    let fatal = ended.err().map(|error| error.to_string());
+    let fatal = result.err().map(|error| error.to_string());
     if let Some(error) = &fatal {
         tracing::error!(error, "this replica has stopped");
     }
@@ -173,15 +174,15 @@ fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
         status.is_caught_up_leader = false;
         status.fatal = fatal;
     });
-    let last = raft_loop.status.borrow().clone();
-    raft_loop.ready_handler.report_final_status(&last);
+    let final_status = raft_loop.status.borrow().clone();
+    raft_loop.ready_handler.report_final_status(&final_status);
 }
 
 /// Initializes an empty data directory for a new cluster. Every initial member writes the same
 /// state.
 pub fn bootstrap(
     storage: &mut Storage,
-    initial_members: &BTreeMap<ReplicaId, Member>,
+    initial_members: &BTreeMap<ReplicaId, Contact>,
 ) -> Result<(), StartError> {
     initialize(
         storage,

@@ -10,7 +10,7 @@ use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::text::Identity;
 use trimtab_registry::timestamp::Timestamp;
 
-use super::membership::{Member, Membership};
+use super::membership::{Contact, Membership};
 
 /// Returns a valid registration command.
 pub(crate) fn register(service: &str, instance: &str) -> Command {
@@ -38,8 +38,8 @@ pub(crate) fn register(service: &str, instance: &str) -> Command {
 }
 
 /// Returns members 1 to `size`, each with a distinct disk ID.
-pub(super) fn initial_members(size: u64) -> BTreeMap<ReplicaId, Member> {
-    let member = |id: u64| Member {
+pub(super) fn initial_members(size: u64) -> BTreeMap<ReplicaId, Contact> {
+    let member = |id: u64| Contact {
         address: format!("replica-{id}:1"),
         disk_id: 10 + id,
     };

@@ -77,12 +77,18 @@ pub enum Report {
     SnapshotFinished { peer: ReplicaId, arrived: bool },
 }
 
+/// The error for a [`Report`] that can't be accepted yet, and may be retried.
+#[derive(Debug, thiserror::Error)]
+#[error("the Raft thread's queue is full")]
+pub struct QueueFull;
+
+/// Where to reach a replica, and which data directory it uses.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Member {
+pub struct Contact {
     /// The `host:port` that peers connect to.
     #[prost(string, tag = 1)]
     pub address: String,
-    /// The nonzero ID of the member's data directory.
+    /// The nonzero ID of the replica's data directory.
     #[prost(fixed64, tag = 2)]
     pub disk_id: u64,
 }
@@ -93,7 +99,7 @@ pub struct LocalReplica {
     pub id: ReplicaId,
     pub cluster_id: u64,
     /// This replica's address and disk ID.
-    pub contact: Member,
+    pub contact: Contact,
     pub dialer: Dialer,
 }
 
@@ -122,7 +128,7 @@ struct Inner {
 #[derive(Clone, Debug)]
 struct Peer {
     id: ReplicaId,
-    contact: Member,
+    contact: Contact,
     /// A dedicated client for the Raft message stream.
     raft: PeerClient<Channel>,
     /// The client for unary RPCs.
@@ -176,8 +182,8 @@ impl Peers {
     }
 
     /// Replaces the member list, skipping this replica. Connections are established lazily.
-    pub fn set_members(&self, members: impl Iterator<Item = (ReplicaId, Member)>) {
-        let mut address_book = self.write();
+    pub fn set_members(&self, members: impl Iterator<Item = (ReplicaId, Contact)>) {
+        let mut address_book = self.address_book_mut();
         let mut previous_members = std::mem::take(&mut address_book.members);
         for (id, mut contact) in members.filter(|(id, _)| *id != self.inner.local.id) {
             // A configured address overrides the one in the log, and an address announced by the
@@ -192,10 +198,10 @@ impl Peers {
             }
 
             // Reuse existing connections if the address and disk ID are unchanged.
-            let kept = previous_members
+            let unchanged_peer = previous_members
                 .remove(&id)
                 .filter(|peer| peer.contact == contact);
-            if let Some(peer) = kept.or_else(|| self.inner.open(id, contact)) {
+            if let Some(peer) = unchanged_peer.or_else(|| self.inner.open(id, contact)) {
                 address_book.members.insert(id, peer);
             }
         }
@@ -215,22 +221,21 @@ impl Peers {
 
     /// Records the address announced by a sender, which may be a member that moved or a replica
     /// that isn't known yet.
-    pub fn learn_address(&self, id: ReplicaId, contact: Member, reply_to: ReplyTo) {
+    pub fn learn_address(&self, id: ReplicaId, contact: Contact, reply_to: ReplyTo) {
         let is_local =
             id == self.inner.local.id || contact.disk_id == self.inner.local.contact.disk_id;
-        let update =
-            |address_book: &AddressBook| address_book.classify_update(id, &contact, reply_to);
-        // Most calls are no-ops, so check under the read lock first. The check is repeated under
-        // the write lock in case the address book changed in between.
-        if is_local
-            || contact.address.is_empty()
-            || update(&self.read()) == AddressUpdate::Unchanged
-        {
+        if is_local || contact.address.is_empty() {
             return;
         }
 
-        let mut address_book = self.write();
-        match update(&address_book) {
+        // Most calls are no-ops, so check under the read lock first. The check is repeated under
+        // the write lock in case the address book changed in between.
+        if self.address_book().classify_update(id, &contact, reply_to) == AddressUpdate::Unchanged {
+            return;
+        }
+
+        let mut address_book = self.address_book_mut();
+        match address_book.classify_update(id, &contact, reply_to) {
             AddressUpdate::Unchanged => return,
             AddressUpdate::Returned => {
                 address_book.non_members.remove(&id);
@@ -270,21 +275,21 @@ impl Peers {
     }
 
     pub fn ids(&self) -> Vec<ReplicaId> {
-        self.read().members.keys().copied().collect()
+        self.address_book().members.keys().copied().collect()
     }
 
     /// Returns whether the configuration includes an address for replica `id`.
     pub fn is_configured(&self, id: ReplicaId) -> bool {
-        self.read().configured.contains_key(&id)
+        self.address_book().configured.contains_key(&id)
     }
 
     /// Returns the configured address for replica `id`.
     pub fn configured_address(&self, id: ReplicaId) -> Option<String> {
-        self.read().configured.get(&id).cloned()
+        self.address_book().configured.get(&id).cloned()
     }
 
     pub fn address(&self, id: ReplicaId) -> Option<String> {
-        self.read()
+        self.address_book()
             .members
             .get(&id)
             .map(|peer| peer.contact.address.clone())
@@ -308,11 +313,10 @@ impl Peers {
     /// Returns the outbound Raft streams, each of which is opened on first use.
     ///
     /// The `report` callback receives delivery reports. It's called from multiple tasks and must
-    /// not block. The callback should return `false` only if it can't accept a report now but might
-    /// later. Snapshot reports are retried until the callback returns `true`.
+    /// not block. If it returns [`QueueFull`], snapshot reports are retried and others are dropped.
     pub fn open_streams(
         &self,
-        report: impl Fn(Report) -> bool + Send + Sync + 'static,
+        report: impl Fn(Report) -> Result<(), QueueFull> + Send + Sync + 'static,
     ) -> stream::PeerStreams {
         stream::PeerStreams::new(self.clone(), Arc::new(report))
     }
@@ -354,7 +358,7 @@ impl Peers {
     }
 
     fn peer(&self, id: ReplicaId) -> Result<Peer, PeerError> {
-        self.read()
+        self.address_book()
             .members
             .get(&id)
             .cloned()
@@ -365,7 +369,7 @@ impl Peers {
     /// non-member has sent messages under the same ID more recently, replies go to the non-member
     /// instead.
     fn recipient(&self, id: ReplicaId) -> Option<Peer> {
-        let address_book = self.read();
+        let address_book = self.address_book();
         let peer = address_book
             .non_members
             .get(&id)
@@ -377,11 +381,11 @@ impl Peers {
         self.inner.address_book_version.load(Ordering::Acquire)
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, AddressBook> {
+    fn address_book(&self) -> RwLockReadGuard<'_, AddressBook> {
         self.inner.address_book.read()
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, AddressBook> {
+    fn address_book_mut(&self) -> RwLockWriteGuard<'_, AddressBook> {
         self.inner.address_book.write()
     }
 }
@@ -389,7 +393,7 @@ impl Peers {
 impl Inner {
     /// Creates lazy connections to a peer. Logs a warning and returns `None` if its address is
     /// invalid.
-    fn open(&self, id: ReplicaId, contact: Member) -> Option<Peer> {
+    fn open(&self, id: ReplicaId, contact: Contact) -> Option<Peer> {
         let endpoint = match endpoint(id, &contact.address) {
             Ok(endpoint) => endpoint,
             Err(error) => {

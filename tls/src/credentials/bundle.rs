@@ -16,34 +16,46 @@ pub struct CaId(pub(super) Arc<TrustAnchor<'static>>);
 
 /// Every certificate in `ca.crt`, including expired ones.
 #[derive(Clone, Debug)]
-pub(super) struct Bundle(Vec<(CaId, Validity)>);
+pub(super) struct Bundle {
+    certificates: Vec<CaCertificate>,
+}
+
+#[derive(Clone, Debug)]
+struct CaCertificate {
+    ca: CaId,
+    validity: Validity,
+}
 
 impl Bundle {
     /// Creates a bundle. `validities` must be in the same order as `roots`.
     pub(super) fn new(roots: &RootCertStore, validities: Vec<Validity>) -> Bundle {
         let cas = roots.roots.iter().map(|ca| CaId(Arc::new(ca.clone())));
-        Bundle(cas.zip(validities).collect())
+        let certificates = cas
+            .zip(validities)
+            .map(|(ca, validity)| CaCertificate { ca, validity })
+            .collect();
+        Bundle { certificates }
     }
 
     pub(super) fn cas(&self) -> impl Iterator<Item = &CaId> {
-        self.0.iter().map(|(ca, _)| ca)
+        self.certificates.iter().map(|cert| &cert.ca)
     }
 
     /// Returns a CA's validity period, using its last-expiring certificate if it has several.
     pub(super) fn validity_of(&self, anchor: &TrustAnchor<'_>) -> Validity {
-        self.0
+        self.certificates
             .iter()
-            .filter(|(ca, _)| *ca.0 == *anchor)
-            .map(|(_, validity)| *validity)
+            .filter(|cert| *cert.ca.0 == *anchor)
+            .map(|cert| cert.validity)
             .max_by_key(|validity| validity.not_after)
             .unwrap_or(Validity::UNLIMITED)
     }
 
     /// Returns whether any CA expires after the given time.
     pub(super) fn has_ca_expiring_after(&self, unix_seconds: u64) -> bool {
-        self.0
+        self.certificates
             .iter()
-            .any(|(_, validity)| validity.not_after > unix_seconds)
+            .any(|cert| cert.validity.not_after > unix_seconds)
     }
 
     /// Returns the CAs to trust at `now` (in Unix seconds), dropping those past their grace period.
@@ -60,16 +72,20 @@ impl Bundle {
         now: u64,
     ) -> RootCertStore {
         let has_valid_ca = self
-            .0
+            .certificates
             .iter()
-            .any(|(_, validity)| (validity.not_before..=validity.not_after).contains(&now));
+            .any(|cert| (cert.validity.not_before..=cert.validity.not_after).contains(&now));
 
-        let trusted = self.0.iter().filter(|(ca, validity)| {
-            let grace = validity.lifetime().min(max_grace.as_secs());
-            now <= validity.not_after.saturating_add(grace) || !has_valid_ca || *ca.0 == *own_ca
-        });
+        let trusted = self
+            .certificates
+            .iter()
+            .filter(|CaCertificate { ca, validity }| {
+                let grace = validity.lifetime().min(max_grace.as_secs());
+                let is_within_grace = now <= validity.not_after.saturating_add(grace);
+                is_within_grace || !has_valid_ca || *ca.0 == *own_ca
+            });
         RootCertStore {
-            roots: trusted.map(|(ca, _)| TrustAnchor::clone(&ca.0)).collect(),
+            roots: trusted.map(|cert| TrustAnchor::clone(&cert.ca.0)).collect(),
         }
     }
 }

@@ -13,7 +13,7 @@ use super::bundle::Bundle;
 use super::{
     CA_FILE, CERTIFICATE_FILE, KEY_FILE, LoadedCredentials, PROVIDER, Settings, TlsError, now,
 };
-use crate::ca_file::{self, check_unencrypted, parse_certificates, parse_roots};
+use crate::ca_file::{self, ParsedRoots, check_unencrypted, parse_certificates, parse_roots};
 use crate::certificate::Certificate;
 use crate::path::{self, Usage};
 
@@ -33,11 +33,18 @@ pub(super) struct Files {
     read_at: Instant,
     contents: Contents,
     pub(super) loaded: Arc<LoadedCredentials>,
-    /// The last reload error and the number of consecutive failures.
-    problem: Option<(TlsError, u32)>,
+    /// Set if the last reload failed.
+    failure: Option<ReloadFailure>,
     /// When the last deferred certificate becomes valid, in Unix seconds. Used to log each deferral
     /// only once.
     deferred_valid_from: Option<u64>,
+}
+
+#[derive(Debug)]
+struct ReloadFailure {
+    error: TlsError,
+    /// Number of consecutive reloads that have failed.
+    attempts: u32,
 }
 
 /// The raw contents of the credential files.
@@ -55,15 +62,15 @@ impl Files {
             read_at: Instant::now(),
             loaded: Arc::new(contents.parse(settings)?),
             contents,
-            problem: None,
+            failure: None,
             deferred_valid_from: None,
         })
     }
 
     /// Returns the last reload error once it has persisted for [`FAILURES_MIN`] attempts.
     pub(super) fn problem(&self) -> Option<TlsError> {
-        let (error, failures) = self.problem.as_ref()?;
-        (*failures >= FAILURES_MIN).then(|| error.clone())
+        let failure = self.failure.as_ref()?;
+        (failure.attempts >= FAILURES_MIN).then(|| failure.error.clone())
     }
 
     /// Reloads the files, at most once per [`RELOAD_INTERVAL`].
@@ -73,14 +80,20 @@ impl Files {
         }
         self.read_at = Instant::now();
 
-        let failures = self.problem.as_ref().map_or(0, |(_, failures)| *failures);
-        let error = self.reload(settings).err();
-        self.problem = error.map(|error| (error, failures.saturating_add(1)));
-        if let Some((error, FAILURES_MIN)) = &self.problem {
+        match self.reload(settings) {
+            Ok(()) => self.failure = None,
+            Err(error) => self.record_failure(error),
+        }
+        self.update_trust();
+    }
+
+    fn record_failure(&mut self, error: TlsError) {
+        let earlier_attempts = self.failure.as_ref().map_or(0, |failure| failure.attempts);
+        let attempts = earlier_attempts.saturating_add(1);
+        if attempts == FAILURES_MIN {
             tracing::warn!(%error, "failed to reload certificates; keeping the previous ones");
         }
-
-        self.update_trust();
+        self.failure = Some(ReloadFailure { error, attempts });
     }
 
     /// Stops trusting CAs that are past their grace period. This must happen even if the files are
@@ -106,12 +119,12 @@ impl Files {
     }
 
     fn reload(&mut self, settings: &Settings) -> Result<(), TlsError> {
-        let read = Contents::read(&settings.directory)?;
-        if read == self.contents {
+        let contents = Contents::read(&settings.directory)?;
+        if contents == self.contents {
             return Ok(());
         }
 
-        let new = read.parse(settings)?;
+        let new = contents.parse(settings)?;
         if self.loaded.allows_server_auth && settings.is_server.load(Ordering::Relaxed) {
             new.check_server_auth(&settings.directory)?;
         }
@@ -121,14 +134,14 @@ impl Files {
         let now = now();
         let old_expiry = self.loaded.certificate.not_after;
         let switch_at = (new.valid_from + CLOCK_MARGIN_SECONDS).min(old_expiry.max(new.valid_from));
-        if now < switch_at && read.certificate != self.contents.certificate {
-            return self.defer_certificate(new.valid_from, read.ca, settings);
+        if now < switch_at && contents.certificate != self.contents.certificate {
+            return self.defer_certificate(new.valid_from, contents.ca, settings);
         }
 
         let directory = settings.directory.display();
         let identity = new.identity();
         tracing::info!(%directory, %identity, "loaded new certificate");
-        self.contents = read;
+        self.contents = contents;
         self.loaded = Arc::new(new);
         Ok(())
     }
@@ -190,7 +203,7 @@ impl Contents {
         let leaf = &chain[0];
         let intermediates = &chain[1..];
         let certificate = Certificate::parse(leaf).map_err(|error| invalid(error.to_string()))?;
-        let (roots, validities) = parse_roots(&directory.join(CA_FILE), &self.ca)?;
+        let ParsedRoots { roots, validities } = parse_roots(&directory.join(CA_FILE), &self.ca)?;
 
         check_unencrypted(&directory.join(KEY_FILE), &self.key)?;
         let key = PrivateKeyDer::from_pem_slice(&self.key)

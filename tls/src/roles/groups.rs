@@ -23,19 +23,23 @@ impl GroupMapping {
     /// Parses a group mapping, or returns `None` if `text` is some other kind of mapping.
     pub(super) fn parse(text: &str) -> Option<Result<Self, MappingError>> {
         let (role, group) = text.split_once("=group:")?;
-        let grant = match (role, Role::parse(role)) {
-            _ if group.is_empty() || text.contains(PLACEHOLDER) => None,
-            ("reader", _) => Some(Grant::Reader),
-            ("operator", _) => Some(Grant::Operator),
-            (_, Ok(Role::Deployer(services))) => Some(Grant::Deployer(services)),
-            _ => None,
-        };
+        let invalid = || MappingError::Group(text.to_owned());
+        if group.is_empty() || text.contains(PLACEHOLDER) {
+            return Some(Err(invalid()));
+        }
 
-        let mapping = grant.map(|grant| Self {
+        let grant = match role {
+            "reader" => Grant::Reader,
+            "operator" => Grant::Operator,
+            _ => match Role::parse(role) {
+                Ok(Role::Deployer(services)) => Grant::Deployer(services),
+                _ => return Some(Err(invalid())),
+            },
+        };
+        Some(Ok(Self {
             group: group.to_owned(),
             grant,
-        });
-        Some(mapping.ok_or_else(|| MappingError::Group(text.to_owned())))
+        }))
     }
 }
 
@@ -52,7 +56,9 @@ impl RoleMapping {
         for mapping in self.groups.iter().filter(applies) {
             match &mapping.grant {
                 Grant::Operator => return Some(Role::Operator(user.into())),
-                Grant::Deployer(more) => services.extend(more.iter().cloned()),
+                Grant::Deployer(granted_services) => {
+                    services.extend(granted_services.iter().cloned())
+                }
                 Grant::Reader => role = Some(Role::Reader(Some(user.into()))),
             }
         }

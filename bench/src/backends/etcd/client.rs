@@ -1,5 +1,6 @@
 //! A client for etcd's v3 API.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -15,7 +16,9 @@ use super::v3::{
     RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op,
     watch_request,
 };
-use crate::backends::{Client, KeepaliveStream, Lease, LookupResponse, Watcher};
+use crate::backends::{
+    Client, KeepaliveStream, Lease, LookupResponse, TOTAL_BASIS_POINTS, Watcher,
+};
 use crate::counting_channel::{Channels, ConnectionOptions, RESPONSE_BYTES_MAX};
 use crate::error::{Error, Result};
 use crate::fixtures::Instance;
@@ -47,9 +50,12 @@ impl EtcdClient {
     async fn grant_lease(&self, connection: usize, ttl: Duration) -> Result<i64> {
         let ttl = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
         let request = LeaseGrantRequest { ttl, id: 0 };
-        let granted = self.lease_client(connection).lease_grant(request).await;
-        let granted = granted.map_err(Error::call("grant a lease"))?;
-        Ok(granted.into_inner().id)
+        let response = self
+            .lease_client(connection)
+            .lease_grant(request)
+            .await
+            .map_err(Error::call("grant a lease"))?;
+        Ok(response.into_inner().id)
     }
 }
 
@@ -70,8 +76,8 @@ fn put_request(instance: &Instance, lease: i64) -> PutRequest {
 }
 
 /// Returns the half-open key range for a service. `0` is the next ASCII character after `/`.
-fn key_range(service: &str) -> (String, String) {
-    (format!("{service}/"), format!("{service}0"))
+fn key_range(service: &str) -> Range<String> {
+    format!("{service}/")..format!("{service}0")
 }
 
 #[async_trait]
@@ -114,14 +120,17 @@ impl Client for EtcdClient {
 
     /// Uses a serializable read, which is served from local state like a Trimtab lookup.
     async fn lookup(&self, connection: usize, service: &str) -> Result<LookupResponse> {
-        let (key, range_end) = key_range(service);
+        let keys = key_range(service);
         let request = RangeRequest {
-            key: key.into(),
-            range_end: range_end.into(),
+            key: keys.start.into(),
+            range_end: keys.end.into(),
             serializable: true,
         };
-        let response = self.kv_client(connection).range(request).await;
-        let response = response.map_err(Error::call("look up a service"))?;
+        let response = self
+            .kv_client(connection)
+            .range(request)
+            .await
+            .map_err(Error::call("look up a service"))?;
         Ok(LookupResponse::Instances(response.into_inner().kvs.len()))
     }
 
@@ -133,10 +142,14 @@ impl Client for EtcdClient {
     ) -> Result<Box<dyn KeepaliveStream>> {
         let (requests, receiver) = mpsc::channel(KEEPALIVES_IN_FLIGHT_MAX);
         let leases: Vec<i64> = leases.iter().map(|lease| lease.id.cast_signed()).collect();
+
         // etcd opens the response stream only when it responds to the first keepalive.
         let first = LeaseKeepAliveRequest { id: leases[0] };
-        let sent = requests.send(first).await;
-        sent.map_err(Error::other("send a keepalive"))?;
+        requests
+            .send(first)
+            .await
+            .map_err(Error::other("send a keepalive"))?;
+
         let mut client = self.lease_client(connection);
         let responses = client.lease_keep_alive(ReceiverStream::new(receiver)).await;
         let mut stream = EtcdKeepalives {
@@ -152,14 +165,18 @@ impl Client for EtcdClient {
 
     /// Writes a value about the size of a route.
     async fn shift(&self, service: &str, weight: u32) -> Result<u64> {
-        let weights = serde_json::json!({ "v41": weight, "v42": 10_000 - weight });
+        let weights = serde_json::json!({ "v41": weight, "v42": TOTAL_BASIS_POINTS - weight });
         let request = PutRequest {
             key: format!("{service}/weights").into(),
             value: weights.to_string().into(),
             lease: 0,
         };
-        let response = self.kv_client(0).put(request).await;
-        let response = response.map_err(Error::call("write a key"))?.into_inner();
+        let response = self
+            .kv_client(0)
+            .put(request)
+            .await
+            .map_err(Error::call("write a key"))?
+            .into_inner();
         Ok(response
             .header
             .map_or(0, |header| header.revision.cast_unsigned()))
@@ -172,24 +189,28 @@ impl Client for EtcdClient {
         service: &str,
     ) -> Result<Box<dyn Watcher>> {
         let (requests, receiver) = mpsc::channel(1);
-        let (key, range_end) = key_range(service);
+        let keys = key_range(service);
         let create = WatchCreateRequest {
-            key: key.into(),
-            range_end: range_end.into(),
+            key: keys.start.into(),
+            range_end: keys.end.into(),
             start_revision: 0,
         };
         let request = WatchRequest {
             request_union: Some(watch_request::RequestUnion::CreateRequest(create)),
         };
-        let sent = requests.send(request).await;
-        sent.map_err(Error::other("open a watch"))?;
+        requests
+            .send(request)
+            .await
+            .map_err(Error::other("open a watch"))?;
+
         let client = WatchClient::new(self.channels.get(connection));
         let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
         let responses = client.watch(ReceiverStream::new(receiver)).await;
         let mut responses = responses.map_err(Error::call("open a watch"))?.into_inner();
-        let created = responses.message().await;
-        match created.map_err(Error::call("open a watch"))? {
-            Some(created) if created.created => Ok(Box::new(EtcdWatcher {
+
+        let confirmation = responses.message().await;
+        match confirmation.map_err(Error::call("open a watch"))? {
+            Some(response) if response.created => Ok(Box::new(EtcdWatcher {
                 _requests: requests,
                 responses,
             })),
@@ -223,8 +244,10 @@ impl KeepaliveStream for EtcdKeepalives {
         let leases = self.leases.clone();
         for chunk in leases.chunks(KEEPALIVES_IN_FLIGHT_MAX) {
             for &id in chunk {
-                let sent = self.requests.send(LeaseKeepAliveRequest { id }).await;
-                sent.map_err(Error::other("send a keepalive"))?;
+                self.requests
+                    .send(LeaseKeepAliveRequest { id })
+                    .await
+                    .map_err(Error::other("send a keepalive"))?;
             }
             for _ in chunk {
                 self.receive().await?;
@@ -244,8 +267,11 @@ struct EtcdWatcher {
 impl Watcher for EtcdWatcher {
     async fn next(&mut self) -> Result<u64> {
         loop {
-            let response = self.responses.message().await;
-            let response = response.map_err(Error::call("read a watch update"))?;
+            let response = self
+                .responses
+                .message()
+                .await
+                .map_err(Error::call("read a watch update"))?;
             let response = response
                 .ok_or_else(|| Error::Other("watch stream closed unexpectedly".to_owned()))?;
             let keys = response.events.iter().filter_map(|event| event.kv.as_ref());

@@ -27,12 +27,10 @@ use trimtab_proto::v1::{
     resolve_response, watch_request, watch_response,
 };
 
+use crate::backends::TOTAL_BASIS_POINTS;
 use crate::backends::trimtab::client::wire_instance;
 use crate::error::{Error, Result};
 use crate::fixtures::{Instance, group_name};
-
-/// The weight of a group that receives all traffic.
-const TOTAL_BASIS_POINTS: u32 = 10_000;
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = std::result::Result<T, Status>> + Send>>;
 type RpcResult<T> = std::result::Result<Response<T>, Status>;
@@ -49,8 +47,9 @@ struct NullServer {
 }
 
 pub(super) async fn serve(address: SocketAddr) -> Result<()> {
-    let listener = TcpListener::bind(address).await;
-    let listener = listener.map_err(Error::io(format!("listen on {address}")))?;
+    let listener = TcpListener::bind(address)
+        .await
+        .map_err(Error::io(format!("listen on {address}")))?;
     let server = NullServer {
         small_view: encode_view(2),
         large_view: encode_view(100),

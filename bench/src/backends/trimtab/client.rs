@@ -17,7 +17,9 @@ use trimtab_proto::v1::{
 };
 
 use super::watcher;
-use crate::backends::{Client, KeepaliveStream, Lease, LookupResponse, Watcher};
+use crate::backends::{
+    Client, KeepaliveStream, Lease, LookupResponse, TOTAL_BASIS_POINTS, Watcher,
+};
 use crate::counting_channel::{Channels, ConnectionOptions, RESPONSE_BYTES_MAX};
 use crate::error::{Error, Result};
 use crate::fixtures::{Instance, group_name};
@@ -71,8 +73,8 @@ pub(in crate::backends) fn wire_instance(instance: &Instance) -> WireInstance {
 
 /// Builds one request per instance, since instances with different metadata can't share one.
 fn register_requests(instances: &[Instance], ttl: Duration) -> Vec<RegisterRequest> {
-    let instances = instances.iter();
     instances
+        .iter()
         .map(|instance| register_request(instance, ttl))
         .collect()
 }
@@ -178,6 +180,7 @@ impl Client for TrimtabClient {
                 ..KeepaliveRequest::default()
             })
             .collect();
+
         let (requests, receiver) = mpsc::channel(messages.len().max(1));
         let mut client = self.registration(connection);
         let responses = client.keepalive(ReceiverStream::new(receiver)).await;
@@ -191,12 +194,14 @@ impl Client for TrimtabClient {
     }
 
     async fn shift(&self, service: &str, weight: u32) -> Result<u64> {
-        let weights = [weight, 10_000 - weight].into_iter().enumerate();
-        let weights = weights.map(|(group, basis_points)| GroupWeight {
-            group: group_name(group),
-            basis_points,
-        });
-        let weights = weights.collect();
+        let weights = [weight, TOTAL_BASIS_POINTS - weight]
+            .into_iter()
+            .enumerate()
+            .map(|(group, basis_points)| GroupWeight {
+                group: group_name(group),
+                basis_points,
+            })
+            .collect();
         let shift = ServiceShift {
             service: service.to_owned(),
             target: Some(service_shift::Target::Weights(Weights { weights })),
@@ -207,6 +212,7 @@ impl Client for TrimtabClient {
             shifts: vec![shift],
             options: None,
         };
+
         let response = RoutingClient::new(self.channels.get(0))
             .shift(request)
             .await;
@@ -253,8 +259,10 @@ struct TrimtabKeepalives {
 impl KeepaliveStream for TrimtabKeepalives {
     async fn renew_all(&mut self) -> Result<()> {
         for message in &self.messages {
-            let sent = self.requests.send(message.clone()).await;
-            sent.map_err(Error::other("send keepalives"))?;
+            self.requests
+                .send(message.clone())
+                .await
+                .map_err(Error::other("send keepalives"))?;
         }
         for _ in &self.messages {
             let response = self.responses.message().await;

@@ -72,11 +72,13 @@ pub(super) async fn open(
     };
     send(&requests, RequestKind::Hello(hello)).await?;
     send(&requests, RequestKind::Subscribe(subscribe)).await?;
+
     let mut client = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     client.ready().await.map_err(Error::other("connect"))?;
     let request = Request::new(ReceiverStream::new(receiver));
     let path = PathAndQuery::from_static("/trimtab.v1.Discovery/Watch");
     let responses = client.streaming(request, path, ProstCodec::default()).await;
+
     let mut watcher = TrimtabWatcher {
         service: service.to_owned(),
         requests,
@@ -89,8 +91,10 @@ pub(super) async fn open(
 }
 
 async fn send(requests: &mpsc::Sender<WatchRequest>, kind: RequestKind) -> Result<()> {
-    let sent = requests.send(WatchRequest { kind: Some(kind) }).await;
-    sent.map_err(Error::other("send a watch request"))
+    requests
+        .send(WatchRequest { kind: Some(kind) })
+        .await
+        .map_err(Error::other("send a watch request"))
 }
 
 impl TrimtabWatcher {
@@ -115,6 +119,7 @@ impl Watcher for TrimtabWatcher {
                     continue;
                 }
             };
+
             let response = response.map_err(Error::call("read a watch update"))?;
             let response = response
                 .ok_or_else(|| Error::Other("watch stream closed unexpectedly".to_owned()))?;
@@ -124,6 +129,7 @@ impl Watcher for TrimtabWatcher {
                 break (delta.revision, delta.ack_after_ms);
             }
         };
+
         let is_ack_scheduled = self.unacked_revision.replace(revision).is_some();
         let ack_at = Instant::now() + Duration::from_millis(ack_after_ms.into());
         if ack_after_ms == 0 {

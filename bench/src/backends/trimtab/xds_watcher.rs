@@ -42,6 +42,7 @@ pub(crate) async fn open(channel: Channel, id: String, service: &str) -> Result<
         ..discovery_request(service, LISTENER)
     };
     send(&requests, first).await?;
+
     let mut client = AggregatedDiscoveryServiceClient::new(channel);
     let responses = client.stream_aggregated_resources(ReceiverStream::new(receiver));
     let responses = responses.await.map_err(Error::call("open an xDS stream"))?;
@@ -50,6 +51,7 @@ pub(crate) async fn open(channel: Channel, id: String, service: &str) -> Result<
         requests,
         responses: responses.into_inner(),
     };
+
     watcher.receive(LISTENER).await?;
     for type_url in [ROUTE, CLUSTER, ENDPOINTS] {
         send(&watcher.requests, discovery_request(service, type_url)).await?;
@@ -71,18 +73,24 @@ fn discovery_request(service: &str, type_url: &str) -> DiscoveryRequest {
 }
 
 async fn send(requests: &mpsc::Sender<DiscoveryRequest>, request: DiscoveryRequest) -> Result<()> {
-    let sent = requests.send(request).await;
-    sent.map_err(Error::other("send an xDS request"))
+    requests
+        .send(request)
+        .await
+        .map_err(Error::other("send an xDS request"))
 }
 
 impl XdsWatcher {
     /// Acks responses until a non-empty one of type `type_url` arrives.
     async fn receive(&mut self, type_url: &str) -> Result<()> {
         loop {
-            let response = self.responses.message().await;
-            let response = response.map_err(Error::call("read an xDS response"))?;
+            let response = self
+                .responses
+                .message()
+                .await
+                .map_err(Error::call("read an xDS response"))?;
             let response = response
                 .ok_or_else(|| Error::Other("xDS stream closed unexpectedly".to_owned()))?;
+
             let ack = DiscoveryRequest {
                 version_info: response.version_info,
                 response_nonce: response.nonce,

@@ -43,6 +43,7 @@ impl Endpoints {
         let mut view = canary_view(count);
         view.route.get_or_insert_default().rules = rules;
         let view = ReceivedView::decode(&trimtab_proto::view::encode(view))?;
+
         let caller = CallerInfo {
             id: "bench".into(),
             secret: 0,
@@ -53,13 +54,16 @@ impl Endpoints {
             reads_bodies: true,
             part_of: String::new(),
         };
-        let (loads, now) = (Arc::new(Loads::new(&SERVICE.into())), Instant::now());
+
+        let loads = Arc::new(Loads::new(&SERVICE.into()));
+        let now = Instant::now();
         let mut endpoint_set = EndpointSet::new(Arc::new(caller), loads, now);
         endpoint_set.apply_view(Arc::clone(view.view()), Some(1), now, FakeConnection::open);
         for endpoint in endpoint_set.endpoints() {
             let request = endpoint.record_request_start(None, None, true, now);
             let _ = endpoint.record_request_end(&request, Outcome::Success, now + LATENCY);
         }
+
         let picker = endpoint_set.picker(now, &mut rand::rng());
         Ok(Self {
             picker: ArcSwap::from_pointee(picker),
@@ -69,7 +73,8 @@ impl Endpoints {
     /// Evaluates the rules against `request` and picks an endpoint. Returns a pointer to it, or
     /// null if none is available.
     pub(crate) fn pick(&self, request: Option<&Parts>) -> *const u8 {
-        let (picker, now) = (self.picker.load(), Instant::now());
+        let picker = self.picker.load();
+        let now = Instant::now();
         let (picker, _) = picker.for_request(request);
         let affinity = Affinity::default();
         let picked = pick(picker, &mut None, &[], &affinity, now, &mut rand::rng());
@@ -122,6 +127,7 @@ fn canary_view(count: usize) -> wire::View {
         group: (*group).to_owned(),
         basis_points: *weight,
     });
+
     let policy = Policy {
         balancing: Balancing::LeastLoaded,
         ..Policy::default()

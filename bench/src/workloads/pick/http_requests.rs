@@ -12,7 +12,7 @@ use trimtab_client::Client;
 use trimtab_client::http_client::ClientWithMiddleware;
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
 
-use super::requests::{REQUESTS, runtime};
+use super::requests::{REQUESTS, build_runtime};
 use super::{median, thread_cpu};
 use crate::error::{Error, Result};
 
@@ -20,8 +20,15 @@ use crate::error::{Error, Result};
 pub(super) struct HttpRequests {
     /// Single-threaded, so that [`thread_cpu`] captures all client work.
     runtime: Runtime,
-    callers: [Caller; 2],
+    reqwest: Caller,
+    balancer: Caller,
     _registry: FakeRegistry,
+}
+
+/// Each client's CPU time per request, in nanoseconds.
+pub(super) struct HttpRequestNanos {
+    pub(super) reqwest: f64,
+    pub(super) balancer: f64,
 }
 
 #[derive(Clone)]
@@ -42,7 +49,7 @@ struct Price {
 impl HttpRequests {
     /// Starts the server and registry on a background thread that runs until the process exits.
     pub(super) fn start() -> Result<Self> {
-        let server = runtime()?;
+        let server = build_runtime()?;
         let listener = server
             .block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
             .map_err(Error::io("bind a listener"))?;
@@ -68,7 +75,7 @@ impl HttpRequests {
         let app = Router::new().route("/items/7", get(price));
         std::thread::spawn(move || server.block_on(axum::serve(listener, app).into_future()));
 
-        let bare = Caller::Reqwest {
+        let reqwest_caller = Caller::Reqwest {
             client: reqwest::Client::builder()
                 .no_proxy()
                 .build()
@@ -76,14 +83,15 @@ impl HttpRequests {
             url: format!("http://{address}/items/7"),
         };
 
-        let runtime = runtime()?;
-        let balanced = runtime
+        let runtime = build_runtime()?;
+        let trimtab_client = runtime
             .block_on(async { Client::new(&registry.endpoint())?.http().build_reqwest() })
             .map_err(Error::other("connect a caller"))?;
 
         Ok(Self {
             runtime,
-            callers: [bare, Caller::Trimtab(balanced)],
+            reqwest: reqwest_caller,
+            balancer: Caller::Trimtab(trimtab_client),
             _registry: registry,
         })
     }
@@ -92,14 +100,18 @@ impl HttpRequests {
     /// nanoseconds.
     ///
     /// Samples are interleaved so that background noise affects both clients equally.
-    pub(super) fn compare(&self, in_flight: u64, rounds: usize) -> Result<[f64; 2]> {
-        let mut times: [Vec<f64>; 2] = Default::default();
+    pub(super) fn compare(&self, in_flight: u64, rounds: usize) -> Result<HttpRequestNanos> {
+        let mut reqwest_times = Vec::new();
+        let mut balancer_times = Vec::new();
         for _ in 0..rounds {
-            for (times, caller) in times.iter_mut().zip(&self.callers) {
-                times.push(self.runtime.block_on(caller.measure(in_flight))?);
-            }
+            reqwest_times.push(self.runtime.block_on(self.reqwest.measure(in_flight))?);
+            balancer_times.push(self.runtime.block_on(self.balancer.measure(in_flight))?);
         }
-        Ok(times.map(median))
+
+        Ok(HttpRequestNanos {
+            reqwest: median(reqwest_times),
+            balancer: median(balancer_times),
+        })
     }
 }
 

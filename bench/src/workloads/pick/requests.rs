@@ -32,6 +32,13 @@ pub(super) struct Requests {
     _registry: FakeRegistry,
 }
 
+/// Each client's CPU time per request, in nanoseconds.
+pub(super) struct RequestNanos {
+    pub(super) channel: f64,
+    pub(super) balancer: f64,
+    pub(super) in_rollout: f64,
+}
+
 struct StubCatalog;
 
 #[async_trait]
@@ -51,18 +58,21 @@ impl Catalog for StubCatalog {
 impl Requests {
     /// Starts the server and registry on a background thread that runs until the process exits.
     pub(super) fn start() -> Result<Self> {
-        let runtime = runtime()?;
-        let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)));
-        let listener = listener.map_err(Error::io("bind a listener"))?;
+        let runtime = build_runtime()?;
+        let listener = runtime
+            .block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
+            .map_err(Error::io("bind a listener"))?;
         let address = listener
             .local_addr()
             .map_err(Error::io("bind a listener"))?;
         let listener = listener.into_std().map_err(Error::io("bind a listener"))?;
-        let server = self::runtime()?;
-        let registry = server.block_on(FakeRegistry::start());
-        let registry = registry.map_err(Error::other("start a registry"))?;
+
+        let server_runtime = build_runtime()?;
+        let registry = server_runtime
+            .block_on(FakeRegistry::start())
+            .map_err(Error::other("start a registry"))?;
         std::thread::spawn(move || {
-            server.block_on(async {
+            server_runtime.block_on(async {
                 let incoming = TcpIncoming::from(TcpListener::from_std(listener)?);
                 let incoming = incoming.with_nodelay(Some(true));
                 let server = Server::builder().add_service(CatalogServer::new(StubCatalog));
@@ -70,6 +80,7 @@ impl Requests {
                 served.map_err(std::io::Error::other)
             })
         });
+
         let (channel, balancers) = runtime.block_on(connect(address, &registry))?;
         Ok(Self {
             runtime,
@@ -82,25 +93,28 @@ impl Requests {
     /// Returns each client's median CPU time per request over `rounds` samples, in nanoseconds.
     ///
     /// Samples are interleaved so that background noise affects all clients equally.
-    pub(super) fn compare(&self, in_flight: u64, rounds: usize) -> Result<[f64; 3]> {
-        let mut times: [Vec<f64>; 3] = Default::default();
+    pub(super) fn compare(&self, in_flight: u64, rounds: usize) -> Result<RequestNanos> {
+        let runtime = &self.runtime;
+        let [balancer, rollout_balancer] = &self.balancers;
+
+        let mut channel_times = Vec::new();
+        let mut balancer_times = Vec::new();
+        let mut rollout_times = Vec::new();
         for _ in 0..rounds {
-            times[0].push(
-                self.runtime
-                    .block_on(measure_requests(&self.channel, in_flight))?,
-            );
-            for (times, balancer) in times[1..].iter_mut().zip(&self.balancers) {
-                times.push(
-                    self.runtime
-                        .block_on(measure_requests(balancer, in_flight))?,
-                );
-            }
+            channel_times.push(runtime.block_on(measure_requests(&self.channel, in_flight))?);
+            balancer_times.push(runtime.block_on(measure_requests(balancer, in_flight))?);
+            rollout_times.push(runtime.block_on(measure_requests(rollout_balancer, in_flight))?);
         }
-        Ok(times.map(median))
+
+        Ok(RequestNanos {
+            channel: median(channel_times),
+            balancer: median(balancer_times),
+            in_rollout: median(rollout_times),
+        })
     }
 }
 
-pub(super) fn runtime() -> Result<Runtime> {
+pub(super) fn build_runtime() -> Result<Runtime> {
     let runtime = Builder::new_current_thread().enable_all().build();
     runtime.map_err(Error::io("start a runtime"))
 }
@@ -114,6 +128,7 @@ async fn connect(
         Endpoint::from_shared(format!("http://{address}")).map_err(Error::other(action))?;
     let channel = endpoint.tcp_nodelay(true).connect().await;
     let client = Client::new(&registry.endpoint()).map_err(Error::other(action))?;
+
     let balancer = async |name: &str, groups: &[&str]| {
         let mut service = FakeService::new(name);
         for group in groups {
@@ -131,6 +146,7 @@ async fn connect(
             .map_err(Error::other(action))?;
         Ok::<_, Error>(CatalogClient::new(balancer))
     };
+
     let balancers = [
         balancer("catalog", &["v1"]).await?,
         balancer("analyzed", &["v1", "v2"]).await?,
@@ -166,6 +182,7 @@ where
     while let Some(result) = callers.join_next().await {
         result.map_err(Error::other("join a caller task"))??;
     }
+
     let requests = REQUESTS / in_flight * in_flight;
     Ok((thread_cpu() - started_at).as_nanos() as f64 / requests as f64)
 }

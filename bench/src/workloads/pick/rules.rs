@@ -5,7 +5,7 @@ use trimtab_proto::v1::Rule;
 use trimtab_proto::v1::rule::Condition;
 
 /// Returns eight header rules, four cookie rules and four path rules.
-pub(super) fn sixteen() -> Vec<Rule> {
+pub(super) fn worst_case() -> Vec<Rule> {
     let conditions = (0..4).flat_map(|number| {
         [
             Condition::Header(format!("x-tester=tester-{number}").as_str().into()),

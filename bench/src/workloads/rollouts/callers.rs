@@ -59,12 +59,12 @@ pub(super) async fn start_one(
         };
         send(&sender, Kind::Subscribe(subscribe)).await?;
     }
+
     let responses = DiscoveryClient::new(channel)
         .watch(ReceiverStream::new(receiver))
-        .await;
-    tasks.spawn(drain_responses(
-        responses.map_err(Error::call("open a watch"))?.into_inner(),
-    ));
+        .await
+        .map_err(Error::call("open a watch"))?;
+    tasks.spawn(drain_responses(responses.into_inner()));
     tasks.spawn(send_load_reports(sender, services));
     Ok(())
 }
@@ -84,8 +84,12 @@ async fn drain_responses(mut responses: Streaming<WatchResponse>) -> Result<()> 
 async fn send_load_reports(sender: Sender<WatchRequest>, services: Vec<Service>) -> Result<()> {
     let mut ticks = interval(Duration::from_secs(1));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     let mut latencies = Latencies::default();
-    (1..=REQUESTS_PER_REPORT).for_each(|millis| latencies.record(Duration::from_millis(millis)));
+    for millis in 1..=REQUESTS_PER_REPORT {
+        latencies.record(Duration::from_millis(millis));
+    }
+
     for second in 0.. {
         ticks.tick().await;
         let mut reports = LoadReports::default();
@@ -122,6 +126,8 @@ async fn send_load_reports(sender: Sender<WatchRequest>, services: Vec<Service>)
 }
 
 async fn send(sender: &Sender<WatchRequest>, kind: Kind) -> Result<()> {
-    let sent = sender.send(WatchRequest { kind: Some(kind) }).await;
-    sent.map_err(Error::other("send a watch request"))
+    sender
+        .send(WatchRequest { kind: Some(kind) })
+        .await
+        .map_err(Error::other("send a watch request"))
 }

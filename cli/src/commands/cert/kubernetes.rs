@@ -60,9 +60,12 @@ fn parse_label(text: &str) -> Result<String, &'static str> {
     let is_label = (1..=63).contains(&text.len())
         && text.bytes().all(is_allowed)
         && text.trim_matches('-') == text;
-    is_label.then(|| text.to_owned()).ok_or(
-        "must be 1 to 63 characters from [a-z0-9-], starting and ending with a letter or digit",
-    )
+    if !is_label {
+        return Err(
+            "must be 1 to 63 characters from [a-z0-9-], starting and ending with a letter or digit",
+        );
+    }
+    Ok(text.to_owned())
 }
 
 pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError> {

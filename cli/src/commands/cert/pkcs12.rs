@@ -16,44 +16,33 @@ const TRUST_STORE: &str = "truststore.p12";
 const PASSWORD: &str = "changeit";
 
 pub(super) fn write(issued: &IssuedCertificate, directory: &Path) -> io::Result<()> {
-    let [key_store, trust_store] = encode(issued, directory).map_err(io::Error::other)?;
+    let key_store = encode_key_store(issued).map_err(io::Error::other)?;
+    let trust_store =
+        encode_trust_store(&issued.trusted_in(directory)).map_err(io::Error::other)?;
     replace_files(
         directory,
         &[(TRUST_STORE, &trust_store), (KEY_STORE, &key_store)],
     )
 }
 
-fn encode(issued: &IssuedCertificate, directory: &Path) -> Result<[Vec<u8>; 2], BoxError> {
-    let [_, (_, key), (_, chain)] = issued.files();
+fn encode_key_store(issued: &IssuedCertificate) -> Result<Vec<u8>, BoxError> {
+    let [_ca, (_, key_pem), (_, chain_pem)] = issued.files();
+    let key_der = PrivatePkcs8KeyDer::from_pem_slice(key_pem.as_bytes())?;
+    let key = PrivateKey::from_der(key_der.secret_pkcs8_der())?;
+    let chain = PrivateKeyChain::new("trimtab", key, parse_certificates(chain_pem)?);
 
-    let mut key_store = KeyStore::new();
-    let key = PrivateKey::from_der(
-        PrivatePkcs8KeyDer::from_pem_slice(key.as_bytes())?.secret_pkcs8_der(),
-    )?;
-    key_store.add_entry(
-        "trimtab",
-        KeyStoreEntry::PrivateKeyChain(PrivateKeyChain::new(
-            "trimtab",
-            key,
-            parse_certificates(chain)?,
-        )),
-    );
+    let mut store = KeyStore::new();
+    store.add_entry("trimtab", KeyStoreEntry::PrivateKeyChain(chain));
+    Ok(store.writer(PASSWORD).write()?)
+}
 
-    let mut trust_store = KeyStore::new();
-    for (index, ca) in parse_certificates(&issued.trusted_in(directory))?
-        .into_iter()
-        .enumerate()
-    {
-        trust_store.add_entry(
-            &format!("trimtab-ca-{index}"),
-            KeyStoreEntry::Certificate(ca),
-        );
+fn encode_trust_store(ca_pem: &str) -> Result<Vec<u8>, BoxError> {
+    let mut store = KeyStore::new();
+    for (index, ca) in parse_certificates(ca_pem)?.into_iter().enumerate() {
+        let alias = format!("trimtab-ca-{index}");
+        store.add_entry(&alias, KeyStoreEntry::Certificate(ca));
     }
-
-    Ok([
-        key_store.writer(PASSWORD).write()?,
-        trust_store.writer(PASSWORD).write()?,
-    ])
+    Ok(store.writer(PASSWORD).write()?)
 }
 
 fn parse_certificates(pem: &str) -> Result<Vec<Certificate>, BoxError> {

@@ -85,11 +85,11 @@ fn available_signals<'a>(
         }
     }
 
-    let found = metrics
+    let exposed_metrics = metrics
         .into_iter()
-        .flat_map(|found| &found.metrics)
+        .flat_map(|response| &response.metrics)
         .filter(|metric| !metric.found.is_empty());
-    for signal in found.flat_map(|metric| &metric.signals) {
+    for signal in exposed_metrics.flat_map(|metric| &metric.signals) {
         if !signals.contains(&signal.as_str()) {
             signals.push(signal);
         }

@@ -24,18 +24,18 @@ const READY_INSTANCES_RECOMMENDED: u32 = 3;
 #[derive(Debug)]
 pub(super) enum Metrics {
     /// No instance advertises a metrics endpoint.
-    None,
+    NotExposed,
     /// This client doesn't have permission to request a scrape.
     PermissionDenied,
     Unreadable(String),
-    Found(InspectMetricsResponse),
+    Scraped(InspectMetricsResponse),
 }
 
 impl Metrics {
-    pub(super) fn found(self) -> Option<InspectMetricsResponse> {
+    pub(super) fn into_response(self) -> Option<InspectMetricsResponse> {
         match self {
-            Metrics::Found(found) => Some(found),
-            _ => None,
+            Metrics::Scraped(response) => Some(response),
+            Metrics::NotExposed | Metrics::PermissionDenied | Metrics::Unreadable(_) => None,
         }
     }
 }
@@ -50,11 +50,11 @@ pub(super) async fn inspect(
     if request.instance_id.is_empty()
         && !instances.any(|instance| instance.metadata.contains_key(metrics_endpoint::KEY))
     {
-        return Ok(Metrics::None);
+        return Ok(Metrics::NotExposed);
     }
 
     match admin.inspect_metrics(request).await {
-        Ok(found) => Ok(Metrics::Found(found)),
+        Ok(response) => Ok(Metrics::Scraped(response)),
         Err(Error::PermissionDenied(_)) => Ok(Metrics::PermissionDenied),
         Err(error @ Error::Rejected(_)) => Ok(Metrics::Unreadable(error.to_string())),
         Err(error) => Err(error.into()),
@@ -92,8 +92,11 @@ pub(super) async fn check_other_releases(
             ..InspectMetricsRequest::default()
         };
         match inspect(admin, status, &request).await? {
-            Metrics::Found(found) => {
-                let message = format!("scraped {} successfully at {}", found.group, found.endpoint);
+            Metrics::Scraped(response) => {
+                let message = format!(
+                    "scraped {} successfully at {}",
+                    response.group, response.endpoint
+                );
                 checks.push(Check::passed("metrics", message));
             }
             unavailable => checks.extend(metrics_checks(&unavailable)),
@@ -220,7 +223,7 @@ fn check_instances(status: &DescribeResponse) -> Check {
             .iter()
             .filter(|group| group.intended_basis_points > 0)
     };
-    let found = format!(
+    let summary = format!(
         "{} of {} instances of {service} are ready",
         totals.ready, totals.instances
     );
@@ -235,26 +238,29 @@ fn check_instances(status: &DescribeResponse) -> Check {
     } else if weighted().any(|group| group.ready < READY_INSTANCES_RECOMMENDED) {
         let advice = "Run at least three per release, so that a faulty machine isn't mistaken for a bad \
              release";
-        Check::warning("instances", found, advice)
+        Check::warning("instances", summary, advice)
     } else {
-        Check::passed("instances", found)
+        Check::passed("instances", summary)
     }
 }
 
 /// Warns about an instance that is still starting and has reported why, such as a misconfigured
 /// port. Only the first such instance is mentioned.
 fn check_unready_instances(status: &DescribeResponse) -> Option<Check> {
-    status.instances.iter().find_map(|detail| {
-        let instance = detail.instance.as_ref()?;
+    for detail in &status.instances {
         let reason = &detail.not_ready_reason;
-        (instance.status() == InstanceStatus::Starting && !reason.is_empty()).then(|| {
+        if let Some(instance) = &detail.instance
+            && instance.status() == InstanceStatus::Starting
+            && !reason.is_empty()
+        {
             let message = format!(
                 "instance {} in {} is not ready: {reason}",
                 instance.id, instance.group
             );
-            Check::warning("instances", message, "")
-        })
-    })
+            return Some(Check::warning("instances", message, ""));
+        }
+    }
+    None
 }
 
 fn check_callers(status: &DescribeResponse) -> Check {
@@ -291,7 +297,7 @@ fn check_callers(status: &DescribeResponse) -> Check {
         );
     }
 
-    let found = format!(
+    let summary = format!(
         "{} of {} use the current route: {}",
         status.callers_confirmed,
         status.callers,
@@ -300,11 +306,11 @@ fn check_callers(status: &DescribeResponse) -> Check {
     if status.callers_confirmed < status.callers {
         Check::warning(
             "callers",
-            found,
+            summary,
             format!("If this persists, find the lagging callers with: trimtab status {service}"),
         )
     } else {
-        Check::passed("callers", found)
+        Check::passed("callers", summary)
     }
 }
 
@@ -353,7 +359,7 @@ fn check_load_reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
     } else if non_reporting.is_empty() {
         let message = format!("no requests to {service} were reported in the last 10 seconds");
         Check::warning("reports", message, "Canary analysis needs traffic")
-    } else if matches!(metrics, Metrics::None) {
+    } else if matches!(metrics, Metrics::NotExposed) {
         let message = format!(
             "{non_reporting} callers don't send load reports, so a rollout of {service} would \
              see no traffic"
@@ -372,8 +378,8 @@ fn check_load_reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
 
 fn metrics_checks(metrics: &Metrics) -> Vec<Check> {
     let check = match metrics {
-        Metrics::Found(found) => return found_metrics_checks(found),
-        Metrics::None => Check::warning(
+        Metrics::Scraped(response) => return scraped_metrics_checks(response),
+        Metrics::NotExposed => Check::warning(
             "metrics",
             "no instances expose metrics, so rollouts can't compare CPU and memory usage",
             "Start the instances with --metrics",
@@ -393,8 +399,8 @@ fn metrics_checks(metrics: &Metrics) -> Vec<Check> {
 }
 
 /// Returns one passing check listing the metrics found, plus a warning for each missing metric.
-fn found_metrics_checks(found: &InspectMetricsResponse) -> Vec<Check> {
-    let (present, missing): (Vec<_>, Vec<_>) = found
+fn scraped_metrics_checks(response: &InspectMetricsResponse) -> Vec<Check> {
+    let (present, missing): (Vec<_>, Vec<_>) = response
         .metrics
         .iter()
         .partition(|metric| !metric.found.is_empty());
@@ -410,8 +416,8 @@ fn found_metrics_checks(found: &InspectMetricsResponse) -> Vec<Check> {
             .collect();
         let message = format!(
             "instance {} ({}) exposes {}",
-            found.instance_id,
-            found.endpoint,
+            response.instance_id,
+            response.endpoint,
             names.join(", ")
         );
         checks.push(Check::passed("metrics", message));

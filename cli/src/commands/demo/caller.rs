@@ -85,10 +85,10 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
             let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
                 break;
             };
-            let call = send_request(catalog.clone(), requests_sent, args.deadline);
+            let request = send_request(catalog.clone(), requests_sent, args.deadline);
             requests_sent += 1;
             tokio::spawn(async move {
-                call.await;
+                request.await;
                 drop(permit);
             });
         }
@@ -113,21 +113,21 @@ async fn send_request(mut catalog: CatalogClient<Balancer>, number: u64, deadlin
         Some(release.to_owned())
     };
     let (release, error) = match &result {
-        Ok(result) => (release_in(result.metadata()), None),
+        Ok(response) => (release_in(response.metadata()), None),
         Err(status) => {
             let error = format!("{:?}: {}", status.code(), status.message());
             (release_in(status.metadata()), Some(error))
         }
     };
 
-    let call = RequestRecord {
+    let record = RequestRecord {
         number,
         started_at,
         seconds: started.elapsed().as_secs_f64(),
         release,
         error,
     };
-    if let Ok(line) = serde_json::to_string(&call) {
+    if let Ok(line) = serde_json::to_string(&record) {
         // Write errors are harmless: the demo kills its callers once it stops reading from them.
         let _ = writeln!(io::stdout().lock(), "{line}");
     }

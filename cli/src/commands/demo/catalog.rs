@@ -56,6 +56,13 @@ pub(super) struct Instance {
     dependency: Option<CatalogClient<Balancer>>,
 }
 
+/// What a successful response contains.
+#[derive(Debug, Clone, Copy)]
+enum Content {
+    Complete,
+    MissingTitle,
+}
+
 impl Instance {
     pub(super) fn new(
         group: &str,
@@ -88,18 +95,18 @@ impl Instance {
         let instance = Arc::new(self);
         let grpc = CatalogServer::from_arc(Arc::clone(&instance));
         let headers = instance.headers.clone();
-        let unknown = tower::service_fn(move |request: http::Request<AxumBody>| {
+        let fallback = tower::service_fn(move |request: http::Request<AxumBody>| {
             let mut response = not_found(&request);
             response.headers_mut().extend(headers.clone());
             std::future::ready(Ok::<_, Infallible>(response))
         });
-        let http = tower::service_fn(move |_: http::Request<AxumBody>| {
+        let root = tower::service_fn(move |_: http::Request<AxumBody>| {
             let instance = Arc::clone(&instance);
             async move { Ok::<_, Infallible>(instance.get_root().await) }
         });
 
-        let router = AxumRouter::new().route_service("/", http);
-        Routes::from(router.fallback_service(unknown)).add_service(grpc)
+        let router = AxumRouter::new().route_service("/", root);
+        Routes::from(router.fallback_service(fallback)).add_service(grpc)
     }
 
     async fn get_root(&self) -> http::Response<AxumBody> {
@@ -117,9 +124,7 @@ impl Instance {
     }
 
     /// Simulates a request by sleeping, calling the dependency and injecting any fault.
-    ///
-    /// Returns whether the response should include its `title` field.
-    async fn simulate_request(&self) -> Result<bool, Status> {
+    async fn simulate_request(&self) -> Result<Content, Status> {
         let faults = *self.faults.borrow();
         let serial_lock = if self.options.serial {
             Some(self.serial_lock.lock().await)
@@ -140,8 +145,8 @@ impl Instance {
             self.request_count.fetch_add(1, Ordering::Relaxed)
         };
         match faults.for_request(number) {
-            None => Ok(true),
-            Some(Fault::NoTitle) => Ok(false),
+            None => Ok(Content::Complete),
+            Some(Fault::NoTitle) => Ok(Content::MissingTitle),
             Some(Fault::Fail) => Err(Status::internal("this release is broken")),
             Some(Fault::NotFound) => Err(Status::not_found("no such item")),
             Some(Fault::Hang) => std::future::pending().await,
@@ -168,8 +173,8 @@ impl Catalog for Instance {
     ) -> Result<Response<GetItemResponse>, Status> {
         let headers = MetadataMap::from_headers(self.headers.clone());
         let title = match self.simulate_request().await {
-            Ok(true) => format!("item {}", request.into_inner().item_id),
-            Ok(false) => String::new(),
+            Ok(Content::Complete) => format!("item {}", request.into_inner().item_id),
+            Ok(Content::MissingTitle) => String::new(),
             Err(mut status) => {
                 *status.metadata_mut() = headers;
                 return Err(status);

@@ -64,7 +64,7 @@ pub(super) async fn run(
         service: CATALOG,
         console,
         endpoints: processes.endpoints(),
-        tls: processes.certificate(&Role::Operator("demo".into()))?,
+        tls: processes.ensure_certificate(&Role::Operator("demo".into()))?,
         bin_dir: directory.to_string_lossy().into_owned(),
     };
     output.line(&playground, Playground::guide)?;

@@ -206,7 +206,7 @@ impl Processes {
     /// Returns a handle to the replicas that authenticates as an operator if TLS is enabled.
     pub(super) fn registry(&self) -> Result<Replicas, CliError> {
         let replicas = Replicas::parse(&self.endpoints())?;
-        let Some(directory) = self.certificate(&Role::Operator("demo".into()))? else {
+        let Some(directory) = self.ensure_certificate(&Role::Operator("demo".into()))? else {
             return Ok(replicas);
         };
         let credentials = Credentials::load(&directory, GRACE_MAX);
@@ -216,7 +216,7 @@ impl Processes {
 
     /// Returns the certificate directory for `role`, issuing the certificate on first use. Returns
     /// `None` if TLS is disabled.
-    pub(super) fn certificate(&self, role: &Role) -> Result<Option<PathBuf>, CliError> {
+    pub(super) fn ensure_certificate(&self, role: &Role) -> Result<Option<PathBuf>, CliError> {
         let Some(authority) = &self.authority else {
             return Ok(None);
         };
@@ -233,7 +233,7 @@ impl Processes {
 
     /// Returns the `--tls` flag for a process with `role`, or `None` if TLS is disabled.
     fn tls_flag(&self, role: &Role) -> Result<Option<String>, CliError> {
-        let directory = self.certificate(role)?;
+        let directory = self.ensure_certificate(role)?;
         Ok(directory.map(|directory| format!("--tls={}", directory.display())))
     }
 
@@ -299,8 +299,8 @@ impl Processes {
     }
 
     fn replica(&mut self, id: u64) -> Result<&mut Replica, CliError> {
-        let found = self.replicas.iter_mut().find(|replica| replica.id == id);
-        found.ok_or_else(|| CliError::new(ErrorReason::Failed, format!("replica {id} not found")))
+        let replica = self.replicas.iter_mut().find(|replica| replica.id == id);
+        replica.ok_or_else(|| CliError::new(ErrorReason::Failed, format!("replica {id} not found")))
     }
 
     /// Kills a replica with SIGKILL.

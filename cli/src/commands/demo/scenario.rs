@@ -68,35 +68,35 @@ impl Scenario<'_> {
             .await?;
         sleep(self.pause).await;
 
-        let chapters = [
-            (
-                "A good release was rolled out.",
-                self.ship_good_release().await?,
-            ),
-            (
-                "A release with a missing field was rolled back, despite returning no errors.",
-                self.reject_bad_responses().await?,
-            ),
-            (
-                "Frontend errors were traced to a bad catalog release.",
-                self.trace_fault().await?,
-            ),
-            (
-                "The registry lost its leader, and no requests failed.",
-                self.kill_leader().await?,
-            ),
+        let chapters = vec![
+            Chapter {
+                claim: "A good release was rolled out.",
+                passed: self.ship_good_release().await?,
+            },
+            Chapter {
+                claim: "A release with a missing field was rolled back, despite returning no errors.",
+                passed: self.reject_bad_responses().await?,
+            },
+            Chapter {
+                claim: "Frontend errors were traced to a bad catalog release.",
+                passed: self.trace_fault().await?,
+            },
+            Chapter {
+                claim: "The registry lost its leader, and no requests failed.",
+                passed: self.kill_leader().await?,
+            },
         ];
         self.processes.finish_callers().await?;
 
-        let chapters = chapters.map(|(claim, passed)| Chapter { claim, passed });
         let totals = self.requests.snapshot();
         Ok(Report {
             passed: totals.lost == 0 && chapters.iter().all(|chapter| chapter.passed),
-            chapters: chapters.into(),
+            chapters,
             totals,
         })
     }
 
+    /// Returns whether a good release is rolled out completely.
     async fn ship_good_release(&mut self) -> Result<bool, CliError> {
         self.screen
             .headline("1. Rolling out frontend v2, a good release");
@@ -106,6 +106,7 @@ impl Scenario<'_> {
         Ok(self.roll_out("v2").await?.state() == RolloutState::Completed)
     }
 
+    /// Returns whether a release that omits a field is rolled back for that reason.
     async fn reject_bad_responses(&mut self) -> Result<bool, CliError> {
         self.screen
             .headline("2. Rolling out frontend v3, which returns OK but omits a field");
@@ -122,6 +123,7 @@ impl Scenario<'_> {
         Ok(rollout.state() == RolloutState::RolledBack && has_bad_responses)
     }
 
+    /// Returns whether a faulty dependency's alarm suggests the rollback that fixes it.
     async fn trace_fault(&mut self) -> Result<bool, CliError> {
         self.screen
             .headline("3. An operator switches to catalog v2, which has a 70% error rate");
@@ -165,6 +167,7 @@ impl Scenario<'_> {
         Ok(true)
     }
 
+    /// Returns whether every request succeeds while the registry loses its leader.
     async fn kill_leader(&mut self) -> Result<bool, CliError> {
         self.screen.headline("4. Killing the registry's leader");
         let admin = self.admin()?;
@@ -222,15 +225,18 @@ impl Scenario<'_> {
         let mut shown_step = None;
         let rollout = poll_until("the rollout to finish", async || {
             let rollout = admin.rollout(&key).await?.rollout().clone();
-            if !has_ended(&rollout)
-                && shown_step != rollout.step
+            if has_ended(&rollout) {
+                return Ok(Some(rollout));
+            }
+
+            if shown_step != rollout.step
                 && let Some(share) = share(&rollout)
             {
                 self.screen
                     .log(&format!("{group} is receiving {share} of traffic."));
                 shown_step = rollout.step;
             }
-            Ok(Some(rollout).filter(has_ended))
+            Ok(None)
         })
         .await?;
 
@@ -307,8 +313,8 @@ async fn poll_until<T>(
 ) -> Result<T, CliError> {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
-        if let Some(found) = poll().await? {
-            return Ok(found);
+        if let Some(value) = poll().await? {
+            return Ok(value);
         }
         sleep(POLL_INTERVAL).await;
     }

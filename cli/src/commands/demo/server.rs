@@ -76,7 +76,7 @@ pub(super) struct ServerArgs {
 }
 
 pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let mut stopped = std::pin::pin!(shutdown_requested()?);
+    let mut stop_signal = std::pin::pin!(shutdown_requested()?);
     let mut stdin = PipedLines::from_stdin();
 
     let mut builder = Client::builder()
@@ -104,7 +104,7 @@ pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), Cl
         None => vec![args.id.clone()],
     };
 
-    let mut instances = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for id in ids {
         let instance = Instance::new(
             &args.group,
@@ -116,18 +116,18 @@ pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), Cl
         let args = ServerArgs { id, ..args.clone() };
         let stopping = stopping.clone();
         match client.clone() {
-            Some(client) => instances.spawn(serve(instance, args, client, stopping)),
-            None => instances.spawn(serve_unregistered(instance, args, stopping)),
+            Some(client) => tasks.spawn(serve(instance, args, client, stopping)),
+            None => tasks.spawn(serve_unregistered(instance, args, stopping)),
         };
     }
 
     loop {
         tokio::select! {
-            result = instances.join_next() => match result {
+            result = tasks.join_next() => match result {
                 Some(result) => result.map_err(failure_error)??,
                 None => return Ok(()),
             },
-            () = &mut stopped, if !stopping.is_cancelled() => stopping.cancel(),
+            () = &mut stop_signal, if !stopping.is_cancelled() => stopping.cancel(),
             line = stdin.next() => {
                 let line = line.ok_or_else(|| failure_error("stdin was closed"))?;
                 faults.send_replace(line.parse().map_err(failure_error)?);
@@ -147,7 +147,7 @@ async fn serve(
         .accept_http1(true)
         .add_routes(instance.into_routes());
 
-    let instance = client
+    let bound_instance = client
         .instance(args.service)
         .group(args.group)
         .id(&args.id)
@@ -157,8 +157,8 @@ async fn serve(
 
     // A script may shift traffic to the group as soon as it sees this instance's output line, so
     // wait until the instance is registered before printing.
-    let address = instance.local_addr();
-    let registered = instance.registered();
+    let address = bound_instance.local_addr();
+    let registered = bound_instance.registered();
     let printing = async {
         if registered.await {
             writeln!(io::stdout(), "{} is registered at {address}", args.id)?;
@@ -167,7 +167,7 @@ async fn serve(
     };
 
     let serving =
-        instance.serve(|incoming, stop| server.serve_with_incoming_shutdown(incoming, stop));
+        bound_instance.serve(|incoming, stop| server.serve_with_incoming_shutdown(incoming, stop));
     let (served, printed) = tokio::join!(serving, printing);
     served?;
     Ok(printed?)

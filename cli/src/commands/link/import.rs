@@ -48,13 +48,13 @@ const EXCLUDED_METADATA_KEYS: [&str; 4] = [
 pub(super) async fn run(link: &Link, service: &str, local: &AdminClient, remote: &AdminClient) {
     let remote = remote.clone().with_timeout(REMOTE_TIMEOUT);
     loop {
-        let Err(error) = watch(link, service, local, &remote).await;
+        let Err(error) = watch_remote(link, service, local, &remote).await;
         link.set_problem(service, Some(error.to_string()));
         sleep(RETRY_BACKOFF).await;
     }
 }
 
-async fn watch(
+async fn watch_remote(
     link: &Link,
     service: &str,
     local: &AdminClient,
@@ -231,26 +231,27 @@ impl Link {
     /// Replaces a service's desired instances and returns those that were removed.
     fn set_instances(&self, service: &str, set: &InstanceSet) -> Vec<Instance> {
         self.set_problem(service, None);
-        let mut before = None;
+        let mut previous_set = None;
         self.desired
             .send_if_modified(|services| match services.get_mut(service) {
                 Some(desired) if desired.instances.as_ref() != Some(set) => {
-                    before = desired.instances.replace(Arc::clone(set));
+                    previous_set = desired.instances.replace(Arc::clone(set));
                     true
                 }
                 _ => false,
             });
 
+        let Some(previous_set) = previous_set else {
+            return Vec::new();
+        };
         let is_retained = |old: &Instance| {
             set.iter()
                 .flat_map(|new| &new.instance)
                 .any(|new| is_same_instance(old, new))
         };
-        let old_instances = before
+        previous_set
             .iter()
-            .flat_map(|set| set.iter())
-            .flat_map(|old| &old.instance);
-        old_instances
+            .flat_map(|old| &old.instance)
             .filter(|old| !is_retained(old))
             .cloned()
             .collect()

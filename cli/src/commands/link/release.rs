@@ -5,9 +5,16 @@ use trimtab_registry::destination::{Destination, Level};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::policy::FallbackPolicy;
 
+/// A group and the combined capacity of its instances.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct GroupCapacity<'a> {
+    name: &'a str,
+    capacity: u64,
+}
+
 /// Returns the groups that receive traffic in `view`, along with each group's capacity. Only
 /// instances with the given `status` count.
-pub(super) fn destination(view: &View, status: InstanceStatus) -> Destination<(&str, u64)> {
+pub(super) fn destination(view: &View, status: InstanceStatus) -> Destination<GroupCapacity<'_>> {
     let route = view.route();
     let policy = match route.policy.unwrap_or_default().fallback() {
         v1::FallbackPolicy::None => FallbackPolicy::None,
@@ -38,7 +45,11 @@ pub(super) fn destination(view: &View, status: InstanceStatus) -> Destination<(&
         let capacity: u64 = instances(view, &group.name, status)
             .map(|instance| u64::from(instance.capacity))
             .sum();
-        (capacity > 0).then_some(((group.name.as_str(), capacity), level))
+        if capacity == 0 {
+            return None;
+        }
+        let name = group.name.as_str();
+        Some((GroupCapacity { name, capacity }, level))
     }))
 }
 
@@ -72,12 +83,13 @@ fn group_to_import(view: &View, status: InstanceStatus) -> Option<&str> {
     // `bucket_order` lists the weighted groups newest first, so the last position is the oldest.
     // Standby groups aren't listed and their age is unknown, so they're compared by capacity.
     let order = &view.route().bucket_order;
-    let largest = groups.iter().map(|(_, capacity)| *capacity).max()?;
+    let age_rank = |group: &str| order.iter().position(|name| name == group);
+    let largest_capacity = groups.iter().map(|group| group.capacity).max()?;
     groups
         .into_iter()
-        .filter(|(_, capacity)| capacity * 2 >= largest)
-        .max_by_key(|(name, capacity)| (order.iter().position(|other| other == name), *capacity))
-        .map(|(name, _)| name)
+        .filter(|group| group.capacity * 2 >= largest_capacity)
+        .max_by_key(|group| (age_rank(group.name), group.capacity))
+        .map(|group| group.name)
 }
 
 fn instances<'a>(

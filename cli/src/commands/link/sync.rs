@@ -65,7 +65,7 @@ pub(super) async fn run_writer(
         let error = match opening.await {
             Ok((stream, connection)) => {
                 has_connected = true;
-                let Err(status) = stream.write(link).await;
+                let Err(status) = stream.run(link).await;
                 replicas.fail_over(connection);
                 status.message().to_owned()
             }
@@ -116,7 +116,8 @@ impl Stream {
         Ok(tonic::Response::new(stream))
     }
 
-    async fn write(mut self, link: &Link) -> Result<std::convert::Infallible, Status> {
+    /// Sends heartbeats and, while this process is active, the desired instances.
+    async fn run(mut self, link: &Link) -> Result<std::convert::Infallible, Status> {
         let mut changes = link.desired.subscribe();
         let mut resync_at = Instant::now();
         // The last outcome logged for each service, to avoid repeating it.
@@ -127,8 +128,8 @@ impl Stream {
             let desired = changes.borrow_and_update().clone();
             let heartbeat = build_heartbeat(&desired);
             let is_current = heartbeat.problem.is_empty();
-            let state = self.request(Request::Heartbeat(heartbeat)).await?;
-            let is_active = matches!(state, Response::State(state) if state.active);
+            let response = self.request(Request::Heartbeat(heartbeat)).await?;
+            let is_active = matches!(response, Response::State(state) if state.active);
 
             if is_active && is_current {
                 let is_resync_due = Instant::now() >= resync_at;
@@ -207,12 +208,10 @@ impl Stream {
 }
 
 fn build_heartbeat(desired: &BTreeMap<String, DesiredImport>) -> SyncHeartbeat {
-    let problem = desired.values().find_map(|desired| {
-        let is_unknown = desired.instances.is_none();
-        desired
-            .problem
-            .as_deref()
-            .or(is_unknown.then_some("the remote registry has not responded yet"))
+    let problem = desired.values().find_map(|import| match &import.problem {
+        Some(problem) => Some(problem.as_str()),
+        None if import.instances.is_none() => Some("the remote registry has not responded yet"),
+        None => None,
     });
     SyncHeartbeat {
         problem: problem

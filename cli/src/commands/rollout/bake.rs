@@ -83,49 +83,49 @@ pub(crate) async fn run(args: &BakeArgs, context: &Context) -> Result<(), CliErr
     };
 
     loop {
-        let started = context
+        let response = context
             .admin
             .start_rollout(&start, &args.record.options())
             .await?;
-        announce(&started, context);
-        if started.dry_run {
-            return print_dry_run(&started, context);
+        announce(&response, context);
+        if response.dry_run {
+            return print_dry_run(&response, context);
         }
-        if !started.needs_own_bake {
-            return wait::for_started(context, started.rollout(), None).await;
+        if !response.needs_own_bake {
+            return wait::follow(context, response.rollout(), None).await;
         }
 
-        wait::for_earlier_bake(context, started.rollout()).await?;
+        wait::follow_earlier_bake(context, response.rollout()).await?;
     }
 }
 
-fn announce(started: &StartRolloutResponse, context: &Context) {
+fn announce(response: &StartRolloutResponse, context: &Context) {
     let output = context.output;
-    let id = started.rollout().id;
-    if started.needs_own_bake {
+    let id = response.rollout().id;
+    if response.needs_own_bake {
         output.log_progress(&format!(
             "waiting for bake {id}, which has different options, before starting this one"
         ));
-    } else if started.joined && has_ended(started.rollout()) {
+    } else if response.joined && has_ended(response.rollout()) {
         output.log_progress(&format!(
             "this deploy was already baked; showing the result of bake {id}"
         ));
-    } else if started.joined {
+    } else if response.joined {
         output.log_progress(&format!("joined bake {id}"));
     }
 
-    if !started.forecast.is_empty() {
-        output.log_progress(&started.forecast);
+    if !response.forecast.is_empty() {
+        output.log_progress(&response.forecast);
     }
-    for warning in &started.warnings {
+    for warning in &response.warnings {
         output.warn(warning);
     }
 }
 
-fn print_dry_run(started: &StartRolloutResponse, context: &Context) -> Result<(), CliError> {
-    context.output.result(started, |_| {
-        screen::render_change(started.rollout(), started.dry_run, context.uses_tls)
-            + &screen::analysis::render_rules(&started.signals)
+fn print_dry_run(response: &StartRolloutResponse, context: &Context) -> Result<(), CliError> {
+    context.output.result(response, |_| {
+        screen::render_change(response.rollout(), response.dry_run, context.uses_tls)
+            + &screen::analysis::render_rules(&response.signals)
     })?;
     context.output.note(change::DRY_RUN);
     Ok(())

@@ -47,6 +47,22 @@ struct Run {
     result: Option<CheckResult>,
 }
 
+/// Whether a rollout's state is still up to date after [`CheckRunner::advance`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Freshness {
+    Current,
+    /// A check result was sent to the registry, which may have changed the rollout.
+    Stale,
+}
+
+/// The outcome of sending a check result to the registry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    /// The registry accepted the result, or the rollout has ended and no longer needs it.
+    Done,
+    NeedsRetry,
+}
+
 // === impl CheckArgs ===
 
 impl CheckArgs {
@@ -73,14 +89,12 @@ impl CheckRunner {
 
     /// Starts a check, cancels it or reports its result, depending on the rollout's latest state.
     /// Never waits for the `--check` command to exit.
-    ///
-    /// Returns `true` if a result was sent to the registry, in which case `rollout` is stale.
     pub(super) async fn advance(
         &mut self,
         admin: &AdminClient,
         rollout: &Rollout,
         progress: &mut Progress,
-    ) -> Result<bool, CliError> {
+    ) -> Result<Freshness, CliError> {
         if !rollout.plan().pause_for_checks {
             return Err(no_checks_error(rollout));
         }
@@ -91,7 +105,7 @@ impl CheckRunner {
                 let run = Run::start(&self.command, rollout, step, progress)?;
                 self.run = Some(run);
             }
-            return Ok(false);
+            return Ok(Freshness::Current);
         };
 
         if run.result.is_none() && run.task.is_finished() {
@@ -109,16 +123,16 @@ impl CheckRunner {
             if !is_awaited {
                 self.run = None;
             }
-            return Ok(false);
+            return Ok(Freshness::Current);
         };
 
-        let is_reported = run
+        let delivery = run
             .report(result, &self.actor, admin, rollout, progress)
             .await?;
-        if is_reported {
+        if delivery == Delivery::Done {
             self.run = None;
         }
-        Ok(true)
+        Ok(Freshness::Stale)
     }
 }
 
@@ -162,8 +176,7 @@ impl Run {
         })
     }
 
-    /// Resumes, pauses or aborts the rollout based on `result`. Returns `false` if the request to
-    /// the registry needs to be retried.
+    /// Resumes, pauses or aborts the rollout based on `result`.
     async fn report(
         &self,
         result: &CheckResult,
@@ -171,7 +184,7 @@ impl Run {
         admin: &AdminClient,
         rollout: &Rollout,
         progress: &mut Progress,
-    ) -> Result<bool, CliError> {
+    ) -> Result<Delivery, CliError> {
         let (action, checked_step, description) = match &result.outcome {
             Outcome::Passed => (RolloutAction::Resume, Some(self.step), "passed".to_owned()),
             Outcome::Failed(status) => {
@@ -195,11 +208,11 @@ impl Run {
         };
 
         let rejection = match admin.update_rollout(&request, &options).await {
-            Ok(_) => return Ok(true),
+            Ok(_) => return Ok(Delivery::Done),
             // The control has no ready instances, so an operator has to decide what to do.
             Err(error @ Error::NotReady(_)) => error,
-            Err(Error::Conflict(_)) => return Ok(false),
-            Err(error) if error.is_transient() => return Ok(false),
+            Err(Error::Conflict(_)) => return Ok(Delivery::NeedsRetry),
+            Err(error) if error.is_transient() => return Ok(Delivery::NeedsRetry),
             Err(error) => error,
         };
 
@@ -207,7 +220,7 @@ impl Run {
         // meantime.
         let current = admin.rollout(&RolloutKey::Id(rollout.id)).await;
         if current.is_ok_and(|response| has_ended(response.rollout())) {
-            return Ok(true);
+            return Ok(Delivery::Done);
         }
         let hint = format!("{}, but the rollout is unchanged", options.reason);
         Err(CliError::from(rejection).hint(hint))

@@ -106,11 +106,11 @@ fn render_steps(rollout: &Rollout) -> String {
 /// Renders the scheduled teardown, if any. Otherwise, shows how close the canary is to being rolled
 /// back, and whether a rollback would be safe.
 fn render_safety(rollout: &Rollout) -> String {
-    if let Some(left) = rollout.teardown_in() {
-        let when = if left.is_zero() {
+    if let Some(delay) = rollout.teardown_in() {
+        let when = if delay.is_zero() {
             "as soon as possible".to_owned()
         } else {
-            format!("in {}", format_seconds(left))
+            format!("in {}", format_seconds(delay))
         };
         let teardown = format!("{} {when}", format_controls(rollout, |_| true));
         return wrapped("teardown:", PLAIN, &teardown);
@@ -130,19 +130,18 @@ fn render_safety(rollout: &Rollout) -> String {
         .any(|signal| signal.verdict() == SignalVerdict::Fail);
     // Also hide the figure once the canaries receive all traffic, since the controls then have no
     // requests to compare against.
-    if has_failed_signal
-        || rollout
-            .targets
-            .iter()
-            .all(|target| target.basis_points == TOTAL_BASIS_POINTS)
-    {
-        return rollback_line(rollout);
+    let canaries_have_all_traffic = rollout
+        .targets
+        .iter()
+        .all(|target| target.basis_points == TOTAL_BASIS_POINTS);
+    if has_failed_signal || canaries_have_all_traffic {
+        return render_rollback_safety(rollout);
     }
-    wrapped("evidence:", PLAIN, &format_evidence(rollout)) + &rollback_line(rollout)
+    wrapped("evidence:", PLAIN, &format_evidence(rollout)) + &render_rollback_safety(rollout)
 }
 
 /// Describes whether the controls can safely take back all traffic.
-fn rollback_line(rollout: &Rollout) -> String {
+fn render_rollback_safety(rollout: &Rollout) -> String {
     let too_small = format_controls(rollout, |target| !target.can_roll_back);
     if !too_small.is_empty() {
         let message = format!("{too_small} cannot handle all traffic: too few ready instances");
@@ -210,24 +209,41 @@ fn render_warnings(rollout: &Rollout) -> String {
         .collect()
 }
 
+/// A command that the operator may want to run next.
+struct Suggestion {
+    /// The arguments to `trimtab`.
+    command: String,
+    purpose: &'static str,
+}
+
+impl Suggestion {
+    fn new(command: String, purpose: &'static str) -> Self {
+        Self { command, purpose }
+    }
+}
+
 fn render_suggestions(rollout: &Rollout) -> String {
-    let commands = suggestions(rollout);
-    let widths = commands.iter().map(|(command, _)| command.chars().count());
+    let suggestions = suggestions(rollout);
+    let widths = suggestions
+        .iter()
+        .map(|suggestion| suggestion.command.chars().count());
     let width = widths.max().unwrap_or_default();
 
     let mut text = String::new();
-    for (command, purpose) in commands {
+    for Suggestion { command, purpose } in suggestions {
         let _ = writeln!(text, "  trimtab {command:width$}  {DIM}{purpose}{DIM:#}");
     }
     text
 }
 
-/// Returns `(command, purpose)` suggestions for the rollout's current state.
-fn suggestions(rollout: &Rollout) -> Vec<(String, &'static str)> {
+/// Returns suggestions for the rollout's current state.
+fn suggestions(rollout: &Rollout) -> Vec<Suggestion> {
     let service = service(rollout);
     let release = release(rollout);
-    let suggest = |verb: &str, purpose| (format!("rollout {verb} {release}"), purpose);
-    let abort = if rollout.targets.iter().all(|target| target.can_roll_back) {
+    let suggest =
+        |verb: &str, purpose| Suggestion::new(format!("rollout {verb} {release}"), purpose);
+    let can_roll_back = rollout.targets.iter().all(|target| target.can_roll_back);
+    let abort = if can_roll_back {
         suggest("abort", "to roll back")
     } else {
         suggest("abort", "to roll back, after scaling up")
@@ -239,18 +255,25 @@ fn suggestions(rollout: &Rollout) -> Vec<(String, &'static str)> {
             vec![suggest("promote", "to accept it without a verdict"), abort]
         }
         RolloutState::RolledBack if is_bake(rollout) => {
-            vec![(format!("canary {release} --retry"), "to try again")]
+            vec![Suggestion::new(
+                format!("canary {release} --retry"),
+                "to try again",
+            )]
         }
         RolloutState::Starting | RolloutState::Unspecified => vec![abort],
         RolloutState::Progressing => vec![suggest("pause", "to stay at this step"), abort],
         RolloutState::Paused if awaited_step(rollout).is_some() => {
             let check = format!("rollout wait {release} --check COMMAND");
             let resume = suggest("resume", "to skip this check");
-            vec![(check, "if the deploy job has exited"), resume, abort]
+            vec![
+                Suggestion::new(check, "if the deploy job has exited"),
+                resume,
+                abort,
+            ]
         }
         RolloutState::Paused => vec![suggest("resume", "to continue"), abort],
         RolloutState::Held => vec![suggest("promote", "to advance anyway"), abort],
-        RolloutState::Completed if rollout.targets.iter().all(|target| target.can_roll_back) => {
+        RolloutState::Completed if can_roll_back => {
             let mut commands = suggest_teardowns(rollout);
             commands.push(abort);
             commands
@@ -258,14 +281,20 @@ fn suggestions(rollout: &Rollout) -> Vec<(String, &'static str)> {
         RolloutState::Completed => Vec::new(),
         RolloutState::RolledBack => {
             let retry = format!("rollout start {} --retry", canaries(rollout));
-            vec![(retry, "to try again (add your original flags)")]
+            vec![Suggestion::new(
+                retry,
+                "to try again (add your original flags)",
+            )]
         }
-        RolloutState::TakenOver => vec![(format!("history {service}"), "to see the change")],
+        RolloutState::TakenOver => vec![Suggestion::new(
+            format!("history {service}"),
+            "to see the change",
+        )],
     }
 }
 
 /// Suggests a teardown for each control, unless the rollout tears them down automatically.
-fn suggest_teardowns(rollout: &Rollout) -> Vec<(String, &'static str)> {
+fn suggest_teardowns(rollout: &Rollout) -> Vec<Suggestion> {
     if rollout.plan().teardown_after.is_some() {
         return Vec::new();
     }
@@ -274,7 +303,7 @@ fn suggest_teardowns(rollout: &Rollout) -> Vec<(String, &'static str)> {
     for target in &rollout.targets {
         for control in &target.controls {
             let command = format!("teardown {} {control}", target.service);
-            commands.push((command, "to stop the old release"));
+            commands.push(Suggestion::new(command, "to stop the old release"));
         }
     }
     commands

@@ -85,14 +85,14 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
         retry: args.retry,
         ..args.request_id.apply(args.record.options())
     };
-    let started = context
+    let response = context
         .admin
-        .start_rollout(&args.start()?, &options)
+        .start_rollout(&args.to_request()?, &options)
         .await
         .map_err(|cause| change::to_cli_error(cause, &options))?;
-    let rollout = started.rollout();
+    let rollout = response.rollout();
 
-    if started.joined {
+    if response.joined {
         output.log_progress(&joined_note(rollout));
     } else {
         for target in &rollout.targets {
@@ -102,23 +102,23 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
         }
     }
 
-    if args.waiting.should_wait() && !started.dry_run {
-        for warning in &started.warnings {
+    if args.waiting.should_wait() && !response.dry_run {
+        for warning in &response.warnings {
             output.warn(warning);
         }
-        return wait::for_started(context, rollout, args.check.runner(&options.actor)).await;
+        return wait::follow(context, rollout, args.check.runner(&options.actor)).await;
     }
 
-    output.result(&started, |_| {
-        let text = screen::render_change(rollout, started.dry_run, context.uses_tls);
-        if started.dry_run {
-            text + &screen::analysis::render_rules(&started.signals)
+    output.result(&response, |_| {
+        let text = screen::render_change(rollout, response.dry_run, context.uses_tls);
+        if response.dry_run {
+            text + &screen::analysis::render_rules(&response.signals)
         } else {
             text
         }
     })?;
-    output.warnings(&started.warnings);
-    if started.dry_run {
+    output.warnings(&response.warnings);
+    if response.dry_run {
         output.note(change::DRY_RUN);
     } else if !has_ended(rollout) {
         let release = release(rollout);
@@ -145,7 +145,7 @@ fn joined_note(rollout: &Rollout) -> String {
 }
 
 impl StartArgs {
-    fn start(&self) -> Result<Start, CliError> {
+    fn to_request(&self) -> Result<Start, CliError> {
         let canaries = service_groups(&self.targets)?
             .into_iter()
             .map(|(service, group)| GroupRef {

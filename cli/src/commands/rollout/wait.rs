@@ -12,7 +12,7 @@ use trimtab_admin::rollout::RolloutKey;
 use trimtab_client::registry::DEFAULT_TIMEOUT;
 use trimtab_proto::v1::{Rollout, RolloutState};
 
-use super::check::{CheckArgs, CheckRunner};
+use super::check::{CheckArgs, CheckRunner, Freshness};
 use super::progress::Progress;
 use super::{confirmation, screen};
 use crate::actor::default_actor;
@@ -62,20 +62,27 @@ struct WaitReport<'a> {
     rollout: &'a Rollout,
 }
 
+/// Why a wait ended.
+enum WaitEnd<T> {
+    Finished(T),
+    Interrupted,
+    TimedOut(Duration),
+}
+
 pub(super) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliError> {
     let key = RolloutKey::Service(args.service.clone());
-    let outcome = for_outcome(
+    let latest = wait_for_outcome(
         context,
         key,
         args.group.as_deref(),
         args.check.runner(&default_actor()),
     )
     .await?;
-    finish(context, &outcome).await
+    report_outcome(context, &latest).await
 }
 
 /// Follows a rollout or a bake that this command has started or joined.
-pub(super) async fn for_started(
+pub(super) async fn follow(
     context: &Context,
     rollout: &Rollout,
     check: Option<CheckRunner>,
@@ -88,17 +95,17 @@ pub(super) async fn for_started(
         }
     }
 
-    let outcome = for_outcome(context, RolloutKey::Id(rollout.id), None, check).await?;
-    finish(context, &outcome).await
+    let latest = wait_for_outcome(context, RolloutKey::Id(rollout.id), None, check).await?;
+    report_outcome(context, &latest).await
 }
 
 /// Waits for a bake that is already running and must pass before this command can start another.
 ///
 /// Prints no result on success, so that stdout only contains the final bake's result.
-pub(super) async fn for_earlier_bake(context: &Context, bake: &Rollout) -> Result<(), CliError> {
-    let outcome = for_outcome(context, RolloutKey::Id(bake.id), None, None).await?;
+pub(super) async fn follow_earlier_bake(context: &Context, bake: &Rollout) -> Result<(), CliError> {
+    let latest = wait_for_outcome(context, RolloutKey::Id(bake.id), None, None).await?;
     if matches!(
-        outcome.state(),
+        latest.state(),
         RolloutState::Passed | RolloutState::Completed
     ) {
         return Ok(());
@@ -106,7 +113,7 @@ pub(super) async fn for_earlier_bake(context: &Context, bake: &Rollout) -> Resul
 
     let hint =
         "the running bake has different options; use --replace to restart it with the new options";
-    finish(context, &outcome)
+    report_outcome(context, &latest)
         .await
         .map_err(|error| match error.reason() {
             ErrorReason::Held => error.hint(hint),
@@ -115,7 +122,9 @@ pub(super) async fn for_earlier_bake(context: &Context, bake: &Rollout) -> Resul
 }
 
 /// Follows a rollout until it ends or needs an operator.
-async fn for_outcome(
+///
+/// If the wait is interrupted or times out, prints the last known state and returns an error.
+async fn wait_for_outcome(
     context: &Context,
     key: RolloutKey,
     group: Option<&str>,
@@ -125,21 +134,29 @@ async fn for_outcome(
     let mut progress = Progress::new(context);
     let interrupted = shutdown_requested()?;
 
-    let ended = tokio::select! {
+    let end = tokio::select! {
         // An OS signal that interrupts this process may also kill the `--check` command. Poll for
         // the interruption first, or the killed check could count as a failure and abort the
         // rollout.
         biased;
-        () = interrupted => Err("interrupted".to_owned()),
-        result = follow(&admin, key, group, check, &mut progress) => Ok(result),
-        limit = wait_for_timeout(context) => Err(format!("timed out after {}", format_seconds(limit))),
+        () = interrupted => WaitEnd::Interrupted,
+        result = poll_rollout(&admin, key, group, check, &mut progress) => {
+            WaitEnd::Finished(result)
+        }
+        limit = wait_for_timeout(context) => WaitEnd::TimedOut(limit),
     };
     progress.erase()?;
 
-    match ended {
-        Ok(result) => result,
-        Err(reason) => Err(abandoned_error(context, &reason, &progress)),
+    let reason = match end {
+        WaitEnd::Finished(result) => return result,
+        WaitEnd::Interrupted => "interrupted".to_owned(),
+        WaitEnd::TimedOut(limit) => format!("timed out after {}", format_seconds(limit)),
+    };
+    if let Some(rollout) = progress.last() {
+        // Ignore print errors, which would mask this failure's exit code.
+        let _ = print(context, rollout);
     }
+    Err(abandoned_error(&reason, &progress))
 }
 
 /// Resolves with the value of `--timeout` once it expires. Never resolves if the flag is unset.
@@ -152,7 +169,7 @@ async fn wait_for_timeout(context: &Context) -> Duration {
 }
 
 /// Polls the rollout, running `--check` when needed, until the rollout ends or needs an operator.
-async fn follow(
+async fn poll_rollout(
     admin: &AdminClient,
     mut key: RolloutKey,
     group: Option<&str>,
@@ -171,15 +188,16 @@ async fn follow(
                 // Pin the ID, since looking up by service could later return a newer rollout.
                 key = RolloutKey::Id(rollout.id);
 
-                let is_stale = match &mut check {
+                let freshness = match &mut check {
                     Some(check) => check.advance(admin, &rollout, progress).await?,
-                    None => false,
+                    None => Freshness::Current,
                 };
-                if !is_stale {
+                if freshness == Freshness::Current {
                     if has_outcome(&rollout) {
                         return Ok(rollout);
                     }
-                    progress.show(rollout, check.as_ref().is_some_and(CheckRunner::is_running))?;
+                    let is_check_running = check.as_ref().is_some_and(CheckRunner::is_running);
+                    progress.show(rollout, is_check_running)?;
                 }
             }
             Err(error) if error.is_transient() => progress.show_outage(&error.to_string())?,
@@ -225,14 +243,14 @@ fn has_outcome(rollout: &Rollout) -> bool {
 
 /// Prints the outcome and maps it to an exit code. Also waits for acks if the rollout completed or
 /// was rolled back.
-async fn finish(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
+async fn report_outcome(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
     let print_result = print(context, rollout);
     let context = context.for_next_change();
     let confirm = async || confirmation::wait_for_callers(&context, rollout, Instant::now()).await;
 
     // Only return a print error if the rollout succeeded. If the rollout failed, the exit code must
     // reflect that failure.
-    let (exit, outcome) = match rollout.state() {
+    let (reason, label) = match rollout.state() {
         RolloutState::Completed => return confirm().await.and(print_result),
         RolloutState::RolledBack => {
             if let Err(unconfirmed) = confirm().await {
@@ -242,14 +260,18 @@ async fn finish(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
         }
         RolloutState::TakenOver => (ErrorReason::RolledBack, "not completed"),
         RolloutState::Passed | RolloutState::NotAnalyzed => return print_result,
-        _ => (ErrorReason::Held, "needs attention"),
+        RolloutState::Held
+        | RolloutState::Paused
+        | RolloutState::Starting
+        | RolloutState::Progressing
+        | RolloutState::Unspecified => (ErrorReason::Held, "needs attention"),
     };
-    let message = format!("{outcome}: {}", summary(rollout));
-    Err(CliError::new(exit, message))
+    let message = format!("{label}: {}", summary(rollout));
+    Err(CliError::new(reason, message))
 }
 
-/// Prints the last known state and builds the error for an interrupted or timed-out wait.
-fn abandoned_error(context: &Context, reason: &str, progress: &Progress) -> CliError {
+/// Builds the error for an interrupted or timed-out wait.
+fn abandoned_error(reason: &str, progress: &Progress) -> CliError {
     let outage = progress.outage();
     let Some(rollout) = progress.last() else {
         let cause = outage.unwrap_or("no replica responded");
@@ -257,8 +279,6 @@ fn abandoned_error(context: &Context, reason: &str, progress: &Progress) -> CliE
         return CliError::new(ErrorReason::Held, message);
     };
 
-    // Ignore print errors, which would mask this failure's exit code.
-    let _ = print(context, rollout);
     let message = match outage {
         None => format!(
             "{reason}; the {} is still running: {}",

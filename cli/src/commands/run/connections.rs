@@ -17,11 +17,13 @@ const IPV4_TABLE: &str = "/proc/net/tcp";
 const IPV6_TABLE: &str = "/proc/net/tcp6";
 
 const ESTABLISHED: &str = "01";
+const SYN_RECV: &str = "03";
+const FIN_WAIT1: &str = "04";
+const CLOSE_WAIT: &str = "08";
 const LISTEN: &str = "0A";
 
-/// TCP states in which the child may still owe a response: ESTABLISHED, SYN_RECV, FIN_WAIT1 and
-/// CLOSE_WAIT.
-const OPEN_STATES: [&str; 4] = [ESTABLISHED, "03", "04", "08"];
+/// TCP states in which the child may still owe a response.
+const OPEN_STATES: [&str; 4] = [ESTABLISHED, SYN_RECV, FIN_WAIT1, CLOSE_WAIT];
 
 /// A socket table entry. `ip` and `port` are the local address.
 #[derive(Debug)]
@@ -111,8 +113,10 @@ fn count_in(tables: &str, ips: &[IpAddr], port: u16) -> Option<usize> {
         .filter(|socket| OPEN_STATES.contains(&socket.state))
         .map(|socket| (socket.ip, socket.peer))
         .collect();
-    let open = connections.len();
-    (open > 0 || sockets.iter().any(is_listening)).then_some(open)
+    if connections.is_empty() && !sockets.iter().any(is_listening) {
+        return None;
+    }
+    Some(connections.len())
 }
 
 impl<'a> Socket<'a> {

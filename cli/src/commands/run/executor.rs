@@ -112,10 +112,10 @@ struct Executor {
 pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut child = signal(SignalKind::child())?;
+    let mut child_exits = signal(SignalKind::child())?;
     let mut forwarded = listen_for_forwarded_signals()?;
 
-    let (event_sender, mut events) = mpsc::channel(EVENTS_QUEUED_MAX);
+    let (events_tx, mut events_rx) = mpsc::channel(EVENTS_QUEUED_MAX);
     let (results_tx, mut results_rx) = mpsc::channel(1);
     let (status, desired) = watch::channel(DesiredStatus::Absent);
 
@@ -139,9 +139,9 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
         is_port_open: port == Port::Open,
         ..plan.config
     };
-    let registrar =
-        RegistrationTask::new(plan.instance, config.drain_timeout, desired, event_sender);
-    let _registrar = AbortOnDropHandle::new(tokio::spawn(registrar.run()));
+    let registration =
+        RegistrationTask::new(plan.instance, config.drain_timeout, desired, events_tx);
+    let _registration_task = AbortOnDropHandle::new(tokio::spawn(registration.run()));
 
     let mut executor = Executor {
         program: plan.program,
@@ -170,15 +170,15 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
         input = tokio::select! {
             _ = terminate.recv() => Input::StopRequested,
             _ = interrupt.recv() => Input::StopRequested,
-            _ = child.recv() => executor.reap(),
+            _ = child_exits.recv() => executor.reap(),
             () = sleep(REAP_INTERVAL), if is_lingering => executor.reap(),
             Some(signal) = forwarded.recv() => {
                 executor.forward(signal);
                 Input::Tick
             }
-            Some(event) = events.recv() => Input::Registry(event),
+            Some(event) = events_rx.recv() => Input::Registry(event),
             Some(result) = results_rx.recv() => result,
-            () = executor.next_wake() => Input::Tick,
+            () = executor.wait_for_deadline() => Input::Tick,
         };
     }
 }
@@ -209,9 +209,9 @@ async fn run_checks(
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), CheckFailed> {
     for check in checks {
-        if let Some(served) = check.probe(timeout).await? {
-            let is_due = credentials::now() >= served.renewal_due();
-            let expires_at = SystemTime::UNIX_EPOCH + Duration::from_secs(served.not_after);
+        if let Some(certificate) = check.probe(timeout).await? {
+            let is_due = credentials::now() >= certificate.renewal_due();
+            let expires_at = SystemTime::UNIX_EPOCH + Duration::from_secs(certificate.not_after);
             let _ = inputs
                 .send(Input::CertificateServed(is_due.then_some(expires_at)))
                 .await;
@@ -306,7 +306,7 @@ impl Executor {
         }
     }
 
-    async fn next_wake(&self) {
+    async fn wait_for_deadline(&self) {
         match self.supervisor.next_wake() {
             Some(elapsed) => sleep_until(self.started_at + elapsed).await,
             None => std::future::pending().await,

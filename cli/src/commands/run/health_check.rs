@@ -162,7 +162,7 @@ impl Check {
     pub(crate) fn path(&self) -> Option<&str> {
         match &self.protocol {
             Protocol::Http { path } => path.split('?').next(),
-            _ => None,
+            Protocol::Tcp | Protocol::Grpc { .. } => None,
         }
     }
 
@@ -235,7 +235,11 @@ impl Check {
     ///
     /// Returns `None` unless the instance serves TLS and `self` is a plaintext check.
     pub(crate) fn handshake(&self, registered_address: &str) -> Option<Self> {
-        (self.credentials.is_some() && !self.uses_tls).then(|| Self {
+        if self.credentials.is_none() || self.uses_tls {
+            return None;
+        }
+
+        Some(Self {
             protocol: Protocol::Tcp,
             address: registered_address.to_owned(),
             uses_tls: true,
@@ -380,7 +384,7 @@ async fn probe_grpc(stream: ClientStream, address: &str, service: &str) -> Resul
         service: service.to_owned(),
     };
     let result = HealthClient::new(channel).check(request).await;
-    match result.map(|result| result.into_inner().status()) {
+    match result.map(|response| response.into_inner().status()) {
         Ok(ServingStatus::Serving) => Ok(()),
         Ok(status) => Err(ProbeError::NotServing { status }),
         Err(status) => Err(ProbeError::Grpc { status }),

@@ -57,7 +57,7 @@ impl Program {
             ));
         };
         Ok(Self {
-            path: find(name)?,
+            path: find_executable(name)?,
             name: name.clone(),
             arguments: arguments.to_vec(),
             environment,
@@ -117,7 +117,7 @@ impl Program {
     }
 }
 
-fn find(name: &OsStr) -> Result<PathBuf, CliError> {
+fn find_executable(name: &OsStr) -> Result<PathBuf, CliError> {
     let as_path = Path::new(name);
     let candidates: Vec<PathBuf> = if name.as_encoded_bytes().contains(&b'/') {
         vec![as_path.to_owned()]
@@ -128,14 +128,14 @@ fn find(name: &OsStr) -> Result<PathBuf, CliError> {
             .collect()
     };
 
-    let mut found = candidates.into_iter().filter(|path| path.is_file());
-    let first = found.next().ok_or_else(|| {
+    let mut files = candidates.into_iter().filter(|path| path.is_file());
+    let first = files.next().ok_or_else(|| {
         let message = format!("command not found: {}", as_path.display());
         CliError::new(ErrorReason::CommandNotFound, message)
     })?;
     let not_executable = format!("{} is not executable", first.display());
     std::iter::once(first)
-        .chain(found)
+        .chain(files)
         .find(|path| access(path, Access::EXEC_OK).is_ok())
         .ok_or_else(|| CliError::new(ErrorReason::NotExecutable, not_executable))
 }

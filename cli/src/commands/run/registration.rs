@@ -1,5 +1,6 @@
 //! Reconciles the instance's registration with the supervisor's desired status.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -47,6 +48,14 @@ struct Registered {
     is_unavailable: bool,
 }
 
+/// The outcome of an attempt to apply the desired status.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    /// The attempt succeeded, or there is no point in repeating it.
+    Done,
+    NeedsRetry,
+}
+
 impl Registered {
     async fn next_event(&mut self) -> RegistryEvent {
         tokio::select! {
@@ -91,36 +100,35 @@ impl RegistrationTask {
         }
         loop {
             let desired = self.desired.borrow_and_update().clone();
-            let is_done = self.apply(desired).await;
-            if !self.wait(is_done).await {
+            let attempt = self.apply(desired).await;
+            if self.wait(attempt).await.is_break() {
                 return;
             }
         }
     }
 
-    /// Applies the desired status. Returns `false` if a retry is needed.
-    async fn apply(&mut self, desired: DesiredStatus) -> bool {
+    /// Applies the desired status.
+    async fn apply(&mut self, desired: DesiredStatus) -> Attempt {
         match desired {
             DesiredStatus::Absent => self.deregister(None).await,
             DesiredStatus::Exited(exit) => self.deregister(Some(exit.code())).await,
             DesiredStatus::Draining => {
                 self.drain().await;
-                true
+                Attempt::Done
             }
             DesiredStatus::Ready => self.set_readiness(Readiness::Ready, String::new()).await,
             DesiredStatus::Unready(reason) => self.set_readiness(Readiness::Starting, reason).await,
         }
     }
 
-    /// Waits for a new desired status, a registry event or the next retry. Returns `false` if the
-    /// task should exit.
-    async fn wait(&mut self, is_done: bool) -> bool {
+    /// Waits for a new desired status, a registry event or the next retry. Breaks if the task
+    /// should exit.
+    async fn wait(&mut self, attempt: Attempt) -> ControlFlow<()> {
         // Add jitter so that instances waiting on the same registry don't all retry at once.
         let backoff = self.backoff.mul_f64(rand::random_range(0.5..=1.0));
-        self.backoff = if is_done {
-            BACKOFF_INITIAL
-        } else {
-            (self.backoff * 2).min(BACKOFF_MAX)
+        self.backoff = match attempt {
+            Attempt::Done => BACKOFF_INITIAL,
+            Attempt::NeedsRetry => (self.backoff * 2).min(BACKOFF_MAX),
         };
 
         let registered = &mut self.registered;
@@ -131,15 +139,19 @@ impl RegistrationTask {
             }
         };
         tokio::select! {
-            changed = self.desired.changed() => return changed.is_ok(),
+            changed = self.desired.changed() => {
+                if changed.is_err() {
+                    return ControlFlow::Break(());
+                }
+            }
             event = event => self.send(event).await,
-            () = sleep(backoff), if !is_done => {}
+            () = sleep(backoff), if attempt == Attempt::NeedsRetry => {}
         }
-        true
+        ControlFlow::Continue(())
     }
 
-    /// Makes one registration attempt. Returns `false` if a retry is needed.
-    async fn register(&mut self, readiness: Readiness) -> bool {
+    /// Makes one registration attempt.
+    async fn register(&mut self, readiness: Readiness) -> Attempt {
         let is_ready = readiness == Readiness::Ready;
         let (instance, event) = if is_ready {
             (self.instance.clone(), RegistryEvent::Registered)
@@ -175,36 +187,35 @@ impl RegistrationTask {
             // A new desired status superseded this attempt, so don't retry it.
             None => {}
         }
-        true
+        Attempt::Done
     }
 
-    /// Reports a registration failure. Returns `true` for a rejection, which isn't retried.
-    async fn on_registration_error(&self, error: Error) -> bool {
+    /// Reports a registration failure. Rejections aren't retried.
+    async fn on_registration_error(&self, error: Error) -> Attempt {
         let rejection = match error {
             Error::Rejected(reason) => Rejection::Denied(reason.message),
             Error::Invalid(reason) => Rejection::Invalid(reason.message),
             error => {
                 self.send(RegistryEvent::RegistrationFailed(error.to_string()))
                     .await;
-                return false;
+                return Attempt::NeedsRetry;
             }
         };
         self.send(RegistryEvent::Rejected(rejection)).await;
-        true
+        Attempt::Done
     }
 
-    /// Updates the instance's readiness, registering it first if necessary. Returns `false` if a
-    /// retry is needed.
-    async fn set_readiness(&mut self, readiness: Readiness, reason: String) -> bool {
-        if self.registered.is_none() && !self.register(readiness).await {
-            return false;
+    /// Updates the instance's readiness, registering it first if necessary.
+    async fn set_readiness(&mut self, readiness: Readiness, reason: String) -> Attempt {
+        if self.registered.is_none() && self.register(readiness).await == Attempt::NeedsRetry {
+            return Attempt::NeedsRetry;
         }
         // The registration was rejected or abandoned, so there is no readiness to send.
         let Some(registered) = &mut self.registered else {
-            return true;
+            return Attempt::Done;
         };
         if registered.readiness == Some(readiness) && registered.reason == reason {
-            return true;
+            return Attempt::Done;
         }
 
         registered.readiness = None;
@@ -222,12 +233,12 @@ impl RegistrationTask {
                     registered.was_ready = true;
                     self.send(RegistryEvent::Registered).await;
                 }
-                true
+                Attempt::Done
             }
             Err(error) => {
                 self.send(RegistryEvent::StatusUpdateFailed(error.to_string()))
                     .await;
-                false
+                Attempt::NeedsRetry
             }
         }
     }
@@ -256,7 +267,7 @@ impl RegistrationTask {
         self.send(RegistryEvent::Drained(laggards)).await;
     }
 
-    async fn deregister(&mut self, exit_code: Option<u8>) -> bool {
+    async fn deregister(&mut self, exit_code: Option<u8>) -> Attempt {
         let registration = self
             .registered
             .take()
@@ -270,7 +281,7 @@ impl RegistrationTask {
             result.map_err(|error| error.to_string()),
         ))
         .await;
-        true
+        Attempt::Done
     }
 
     async fn send(&self, event: RegistryEvent) {

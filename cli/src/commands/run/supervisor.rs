@@ -243,7 +243,11 @@ impl Supervisor {
                 self.config.check_interval
             }
             // During shutdown, ignore the result and stop scheduling checks.
-            _ => return,
+            State::Draining { .. }
+            | State::Finishing { .. }
+            | State::Stopping { .. }
+            | State::Deregistering { .. }
+            | State::Terminated => return,
         };
         self.next_check_at = Some(now.max(self.last_check_at + interval));
 

@@ -17,7 +17,7 @@ use crate::output::format::{format_count, format_time};
 #[derive(Debug, Serialize)]
 pub(super) struct SnapshotInfo {
     path: String,
-    source: &'static str,
+    source: Source,
     cluster_id: String,
     /// ID of the replica that the state came from.
     replica: u64,
@@ -47,6 +47,17 @@ pub(super) struct SnapshotInfo {
     damage: Option<String>,
 }
 
+/// Where a saved state came from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Source {
+    Quorum,
+    Replica,
+    Directory,
+    DamagedDirectory,
+    Unknown,
+}
+
 #[derive(Debug, Serialize)]
 struct Member {
     id: u64,
@@ -54,21 +65,21 @@ struct Member {
 }
 
 impl SnapshotInfo {
-    pub(super) fn file(path: String, snapshot: &SnapshotFile) -> Self {
+    pub(super) fn from_file(path: String, snapshot: &SnapshotFile) -> Self {
         let header = &snapshot.header;
         Self {
             saved_at: Some(format_time(header.saved_at_ms / 1_000)),
             version: Some(header.version.clone()),
             bytes: Some(snapshot.bytes),
-            ..Self::state(path, header, &snapshot.state)
+            ..Self::from_state(path, header, &snapshot.state)
         }
     }
 
-    pub(super) fn directory(path: String, directory: &StoppedReplica) -> Self {
+    pub(super) fn from_directory(path: String, directory: &StoppedReplica) -> Self {
         Self {
             commit_index: Some(directory.commit),
             snapshot_index: Some(directory.snapshot.index),
-            ..Self::state(
+            ..Self::from_state(
                 path,
                 &directory.header(Timestamp::UNIX_EPOCH),
                 &directory.state,
@@ -87,13 +98,13 @@ impl SnapshotInfo {
         }
     }
 
-    fn state(path: String, header: &SnapshotFileHeader, state: &State) -> Self {
+    fn from_state(path: String, header: &SnapshotFileHeader, state: &State) -> Self {
         let source = match header.source() {
-            SnapshotFileSource::Quorum => "quorum",
-            SnapshotFileSource::Replica => "replica",
-            SnapshotFileSource::Directory => "directory",
-            SnapshotFileSource::DamagedDirectory => "damaged_directory",
-            SnapshotFileSource::Unspecified => "unknown",
+            SnapshotFileSource::Quorum => Source::Quorum,
+            SnapshotFileSource::Replica => Source::Replica,
+            SnapshotFileSource::Directory => Source::Directory,
+            SnapshotFileSource::DamagedDirectory => Source::DamagedDirectory,
+            SnapshotFileSource::Unspecified => Source::Unknown,
         };
 
         let members = state.membership.iter().map(|(id, member)| Member {
@@ -126,31 +137,34 @@ impl SnapshotInfo {
 
     /// Returns warnings if the state may be missing changes or include uncommitted ones.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let damage = self
-            .damage
-            .iter()
-            .map(|damage| format!("{damage}: a replica cannot start from this directory"));
-        let state = match (self.source, self.unconfirmed_entries) {
-            ("damaged_directory", _) => vec![format!(
+        let mut warnings = Vec::new();
+        if let Some(damage) = &self.damage {
+            warnings.push(format!(
+                "{damage}: a replica cannot start from this directory"
+            ));
+        }
+
+        let unconfirmed = self.unconfirmed_entries;
+        if self.source == Source::DamagedDirectory {
+            warnings.push(format!(
                 "the log is damaged after entry {}, so later changes are missing",
                 self.index
-            )],
-            ("replica", _) => {
-                vec![
-                    "this state was saved without a quorum, so the latest changes may be missing"
-                        .to_owned(),
-                ]
-            }
-            (_, 0) => Vec::new(),
-            (_, unconfirmed) => vec![format!(
+            ));
+        } else if self.source == Source::Replica {
+            warnings.push(
+                "this state was saved without a quorum, so the latest changes may be missing"
+                    .to_owned(),
+            );
+        } else if unconfirmed > 0 {
+            warnings.push(format!(
                 "{} at the end of the log {} unconfirmed when the replica stopped but {} \
                  included, so a change with an unknown outcome may be in effect",
                 format_entry_count(unconfirmed),
                 if unconfirmed == 1 { "was" } else { "were" },
                 if unconfirmed == 1 { "is" } else { "are" },
-            )],
-        };
-        damage.chain(state).collect()
+            ));
+        }
+        warnings
     }
 
     /// Summarizes the contents, such as `2 services, 3 groups, 120 instances`.
@@ -166,10 +180,12 @@ impl SnapshotInfo {
         };
 
         let description = match self.source {
-            "quorum" => "snapshot of a running registry, confirmed by a quorum",
-            "replica" => "snapshot of a running replica without a quorum",
+            Source::Quorum => "snapshot of a running registry, confirmed by a quorum",
+            Source::Replica => "snapshot of a running replica without a quorum",
             _ if self.bytes.is_some() => "snapshot of a stopped replica's data directory",
-            _ => "data directory of a stopped replica",
+            Source::Directory | Source::DamagedDirectory | Source::Unknown => {
+                "data directory of a stopped replica"
+            }
         };
         line("path", &self.path);
         line("type", description);
@@ -184,7 +200,7 @@ impl SnapshotInfo {
                 &format!("up to index {commit}, as far as this replica knows"),
             );
         }
-        if self.source == "directory" {
+        if self.source == Source::Directory {
             line("unconfirmed", &format_entry_count(self.unconfirmed_entries));
         }
         if let (Some(at), Some(version)) = (&self.saved_at, &self.version) {

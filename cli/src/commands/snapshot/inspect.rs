@@ -34,13 +34,13 @@ pub(super) fn run(args: &InspectArgs, output: Output) -> Result<(), CliError> {
     let info = match (&args.file, &args.data_dir) {
         (Some(file), _) => {
             let snapshot = read_file(file)?;
-            SnapshotInfo::file(file.display().to_string(), &snapshot)
+            SnapshotInfo::from_file(file.display().to_string(), &snapshot)
         }
         (None, directory) => {
             // clap guarantees that `--data-dir` is set when no file is given.
             let path = directory.clone().unwrap_or_default();
-            let directory = StoppedReplica::read(&path).map_err(to_cli_error)?;
-            SnapshotInfo::directory(path.display().to_string(), &directory)
+            let replica = StoppedReplica::read(&path).map_err(to_cli_error)?;
+            SnapshotInfo::from_directory(path.display().to_string(), &replica)
         }
     };
     output.warnings(&info.warnings());

@@ -81,7 +81,7 @@ pub(super) fn run(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
         .map_err(|error| CliError::new(ErrorReason::InvalidArgument, error.to_string()))?;
 
     let snapshot = read_file(&args.file)?;
-    let info = SnapshotInfo::file(args.file.display().to_string(), &snapshot);
+    let info = SnapshotInfo::from_file(args.file.display().to_string(), &snapshot);
     let Summary {
         services,
         groups,

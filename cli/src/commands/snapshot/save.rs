@@ -71,8 +71,8 @@ pub(super) async fn run(args: &SaveArgs, context: &Context) -> Result<(), CliErr
     let is_stdout = target.is_stdout();
     let snapshot = target.finish().map_err(to_cli_error)?;
 
-    let info =
-        SnapshotInfo::file(args.file.display().to_string(), &snapshot).with_damage(damage.as_ref());
+    let info = SnapshotInfo::from_file(args.file.display().to_string(), &snapshot)
+        .with_damage(damage.as_ref());
     context.output.warnings(&info.warnings());
     if is_stdout {
         let text = info.to_text();

@@ -79,7 +79,8 @@ impl Target {
             }
             Self::Stream { path, content } => {
                 let name = path.as_deref().unwrap_or(Path::new("stdout"));
-                let snapshot = SnapshotFile::read_from(&content[..], content.len() as u64, name)?;
+                let snapshot =
+                    SnapshotFile::read_from(&content[..], Some(content.len() as u64), name)?;
 
                 let write_result = match &path {
                     Some(path) => File::options()

@@ -23,11 +23,11 @@ const LIST_LENGTH_MAX: usize = 5;
 
 /// Renders a service's status.
 ///
-/// `all` includes stopped groups that are hidden by default, and `uses_tls` is whether this command
-/// connects over TLS.
-pub(super) fn render(status: &DescribeResponse, all: bool, uses_tls: bool) -> String {
+/// `show_all` includes stopped groups that are hidden by default, and `uses_tls` is whether this
+/// command connects over TLS.
+pub(super) fn render(status: &DescribeResponse, show_all: bool, uses_tls: bool) -> String {
     render_header(status)
-        + &render_groups(status, all)
+        + &render_groups(status, show_all)
         + &render_statuses(status)
         + &render_failing_instances(status)
         + &render_unready_instances(status)
@@ -61,8 +61,8 @@ fn render_header(status: &DescribeResponse) -> String {
 }
 
 /// Renders the group table and its notes.
-fn render_groups(status: &DescribeResponse, all: bool) -> String {
-    let shown: Vec<_> = if all {
+fn render_groups(status: &DescribeResponse, show_all: bool) -> String {
+    let shown: Vec<_> = if show_all {
         status.groups.iter().collect()
     } else {
         status.visible_groups()
@@ -149,7 +149,7 @@ fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
         ">P99",
     ]);
     let percent = |share: u32| Percent::from_basis_points(share).to_string();
-    let unknown = match status.settles_within() {
+    let missing_share = match status.settles_within() {
         Some(_) => "settling",
         None => PLACEHOLDER,
     };
@@ -161,7 +161,7 @@ fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
             state_cell(group.state()),
             ready_cell(group.ready, group.instances, group.gone_for()),
             percent(group.intended_basis_points).into(),
-            observed.unwrap_or(unknown.to_owned()).into(),
+            observed.unwrap_or(missing_share.to_owned()).into(),
             super::rate_cell(group.requests, status.window()),
             error_cell(group.requests, group.errors),
             median_cell(group),
@@ -194,10 +194,10 @@ fn render_request_notes(groups: &[&GroupStatus]) -> String {
         (group.direct_requests > 0).then(|| format!("{} {requests}", group.name))
     });
     let estimated = list_groups(|group| group.latency_estimate.map(|_| group.name.clone()));
-    let unknown = list_groups(|group| {
-        let is_known = group.latency_p50.is_some() || group.latency_estimate.is_some();
-        (group.requests > group.errors && group.statuses.is_empty() && !is_known)
-            .then(|| group.name.clone())
+    let without_latency = list_groups(|group| {
+        let has_latency = group.latency_p50.is_some() || group.latency_estimate.is_some();
+        let has_successes = group.requests > group.errors && group.statuses.is_empty();
+        (has_successes && !has_latency).then(|| group.name.clone())
     });
 
     let notes = [
@@ -211,7 +211,7 @@ fn render_request_notes(groups: &[&GroupStatus]) -> String {
             "~ marks a mean latency estimated from in-flight requests",
             estimated,
         ),
-        ("latency not reported by callers", unknown),
+        ("latency not reported by callers", without_latency),
     ];
     notes
         .iter()
@@ -340,8 +340,8 @@ fn render_drained_instances(status: &DescribeResponse, uses_tls: bool) -> String
             " It is not currently registered."
         };
         let until = drain.until().map_or_else(String::new, |until| {
-            let left = until.duration_since(SystemTime::now()).unwrap_or_default();
-            format!(" The drain expires in {}.", format_duration(left))
+            let time_left = until.duration_since(SystemTime::now()).unwrap_or_default();
+            format!(" The drain expires in {}.", format_duration(time_left))
         });
 
         let service = &status.service;

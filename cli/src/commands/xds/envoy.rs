@@ -50,11 +50,11 @@ pub(super) struct EnvoyArgs {
     /// Public hostname for a service, such as shop=www.example.com. SERVICE is optional if there is
     /// only one. Can be repeated
     #[arg(long = "host", value_name = "[SERVICE=]HOST", value_parser = |text: &str| parse_per_service(text, parse_name))]
-    hosts: Vec<(Option<String>, String)>,
+    hosts: Vec<PerService<String>>,
     /// Return 504 if response headers don't arrive within this time. Can be repeated [default: no
     /// timeout]
     #[arg(long = "response-timeout", value_name = "[SERVICE=]DURATION", value_parser = |text: &str| parse_per_service(text, parse_timeout))]
-    response_timeouts: Vec<(Option<String>, Duration)>,
+    response_timeouts: Vec<PerService<Duration>>,
     /// Maximum number of downstream connections [default: 50000]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_connections: Option<u32>,
@@ -86,6 +86,13 @@ pub(super) struct EnvoyArgs {
     /// register that address and expose it to callers
     #[arg(long, value_name = "SOCKET")]
     admin: Option<PathBuf>,
+}
+
+/// A flag value of the form `[SERVICE=]VALUE`.
+#[derive(Debug, Clone, PartialEq)]
+struct PerService<T> {
+    service: Option<String>,
+    value: T,
 }
 
 pub(super) fn bootstrap(
@@ -176,8 +183,8 @@ fn check_named_services(services: &[String], args: &EnvoyArgs) -> Result<(), Cli
         return Ok(());
     }
 
-    let in_hosts = args.hosts.iter().map(|(service, _)| service);
-    let in_timeouts = args.response_timeouts.iter().map(|(service, _)| service);
+    let in_hosts = args.hosts.iter().map(|flag| &flag.service);
+    let in_timeouts = args.response_timeouts.iter().map(|flag| &flag.service);
     for service in in_hosts.chain(in_timeouts).flatten() {
         if !services.contains(service) {
             let message = format!(
@@ -199,7 +206,11 @@ fn services_by_host<'a>(
     let invalid = |message: String| CliError::new(ErrorReason::InvalidArgument, message);
 
     let mut hosts = BTreeMap::new();
-    for (service, host) in &args.hosts {
+    for PerService {
+        service,
+        value: host,
+    } in &args.hosts
+    {
         let service = match (service, services) {
             (Some(service), _) => service,
             (None, [only_service]) => only_service,
@@ -224,7 +235,12 @@ fn node_metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliErro
     let timeouts: BTreeMap<_, _> = args
         .response_timeouts
         .iter()
-        .map(|(service, time)| (service.as_deref().unwrap_or("*"), time.as_secs_f64()))
+        .map(|timeout| {
+            (
+                timeout.service.as_deref().unwrap_or("*"),
+                timeout.value.as_secs_f64(),
+            )
+        })
         .collect();
     let dynamic_listen = if args.static_listener {
         None
@@ -294,11 +310,15 @@ fn reports_cluster(servers: &Servers, tls: Option<&TlsFiles>) -> Value {
 fn parse_per_service<T>(
     text: &str,
     parse: fn(&str) -> Result<T, String>,
-) -> Result<(Option<String>, T), String> {
-    match text.split_once('=') {
-        Some((service, value)) => Ok((Some(parse_name(service)?), parse(value)?)),
-        None => Ok((None, parse(text)?)),
-    }
+) -> Result<PerService<T>, String> {
+    let (service, value) = match text.split_once('=') {
+        Some((service, value)) => (Some(parse_name(service)?), value),
+        None => (None, text),
+    };
+    Ok(PerService {
+        service,
+        value: parse(value)?,
+    })
 }
 
 fn parse_namespace(text: &str) -> Result<String, &'static str> {
@@ -327,11 +347,11 @@ fn parse_name(text: &str) -> Result<String, String> {
 /// next stream fails over to another replica.
 fn registry_cluster(name: &str, servers: &Servers, tls: Option<&TlsFiles>) -> Value {
     let endpoints: Vec<Value> = servers
-        .0
+        .addresses
         .iter()
-        .map(|(host, port)| json!({ "endpoint": { "address": socket_address(host, *port) } }))
+        .map(|server| json!({ "endpoint": { "address": socket_address(&server.host, server.port) } }))
         .collect();
-    let is_static = servers.0.iter().all(|(host, _)| is_ip(host));
+    let is_static = servers.addresses.iter().all(|server| is_ip(&server.host));
 
     let mut registry = json!({
         "name": name,

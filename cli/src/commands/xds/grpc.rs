@@ -5,16 +5,15 @@ use serde_json::{Value, json};
 use super::Node;
 use super::tls::TlsFiles;
 
+/// The certificate files for each kind of connection, or `None` for plaintext.
+pub(super) struct ClientTls<'a> {
+    pub(super) to_registry: Option<&'a TlsFiles>,
+    pub(super) to_instances: Option<&'a TlsFiles>,
+}
+
 /// Builds a bootstrap for the xDS server at `target`.
-///
-/// `to_registry` and `to_instances` enable TLS for the respective connections.
-pub(super) fn bootstrap(
-    node: &Node<'_>,
-    target: &str,
-    to_registry: Option<&TlsFiles>,
-    to_instances: Option<&TlsFiles>,
-) -> Value {
-    let credentials = match to_registry {
+pub(super) fn bootstrap(node: &Node<'_>, target: &str, tls: ClientTls<'_>) -> Value {
+    let credentials = match tls.to_registry {
         Some(files) => files.channel_credentials(),
         None => json!({ "type": "insecure" }),
     };
@@ -32,7 +31,8 @@ pub(super) fn bootstrap(
             "locality": { "zone": node.zone },
         },
     });
-    if let Some(files) = to_instances {
+
+    if let Some(files) = tls.to_instances {
         bootstrap["node"]["metadata"] = json!({ "trimtab": { "certificates": "provider" } });
         bootstrap["certificate_providers"] = files.certificate_providers();
     }

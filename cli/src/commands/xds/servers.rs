@@ -8,9 +8,18 @@ use tokio::net::lookup_host;
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 
-/// xDS `(host, port)` pairs. IPv6 hosts are stored without brackets.
+/// The xDS servers that a client connects to.
 #[derive(Debug, Eq, PartialEq)]
-pub(super) struct Servers(pub(super) Vec<(String, u16)>);
+pub(super) struct Servers {
+    pub(super) addresses: Vec<ServerAddress>,
+}
+
+#[derive(Debug, Eq, PartialEq)]
+pub(super) struct ServerAddress {
+    /// A DNS name or IP address. IPv6 addresses are stored without brackets.
+    pub(super) host: String,
+    pub(super) port: u16,
+}
 
 impl Servers {
     /// Fetches the xDS addresses that the replicas advertise.
@@ -44,19 +53,15 @@ impl Servers {
 
     /// Parses addresses of the form `host:port`.
     pub(super) fn parse(addresses: &[String]) -> Result<Servers, CliError> {
-        let parse = |address: &String| {
-            let (host, port) = address.trim().rsplit_once(':')?;
-            let host = host.trim_matches(['[', ']']);
-            let port = port.parse().ok().filter(|port| *port > 0)?;
-            (!host.is_empty()).then(|| (host.to_owned(), port))
-        };
         let servers = addresses.iter().map(|address| {
-            parse(address).ok_or_else(|| {
+            ServerAddress::parse(address).ok_or_else(|| {
                 let message = format!("invalid --servers value {address:?}: expected HOST:PORT");
                 CliError::new(ErrorReason::InvalidArgument, message)
             })
         });
-        Ok(Servers(servers.collect::<Result<_, _>>()?))
+        Ok(Servers {
+            addresses: servers.collect::<Result<_, _>>()?,
+        })
     }
 
     /// Returns a single gRPC target URI that covers all replicas.
@@ -66,7 +71,7 @@ impl Servers {
     /// One server yields a `dns:` URI, the only kind that Go and Java support. Multiple servers are
     /// resolved now and yield an `ipv4:` or `ipv6:` address list.
     pub(super) async fn target(&self) -> Result<String, CliError> {
-        if let [(host, port)] = self.0.as_slice() {
+        if let [ServerAddress { host, port }] = self.addresses.as_slice() {
             return Ok(if host.contains(':') {
                 format!("dns:///[{host}]:{port}")
             } else {
@@ -75,7 +80,7 @@ impl Servers {
         }
 
         let mut resolved_addresses = BTreeSet::new();
-        for (host, port) in &self.0 {
+        for ServerAddress { host, port } in &self.addresses {
             let addresses = lookup_host((host.as_str(), *port)).await.map_err(|error| {
                 let message = format!("failed to resolve {host}: {error}");
                 CliError::new(ErrorReason::Failed, message).hint(
@@ -86,6 +91,22 @@ impl Servers {
             resolved_addresses.extend(addresses);
         }
         Ok(address_list_uri(&resolved_addresses))
+    }
+}
+
+impl ServerAddress {
+    fn parse(address: &str) -> Option<Self> {
+        let (host, port) = address.trim().rsplit_once(':')?;
+        let host = host.trim_matches(['[', ']']);
+        let port: u16 = port.parse().ok()?;
+        if host.is_empty() || port == 0 {
+            return None;
+        }
+
+        Some(Self {
+            host: host.to_owned(),
+            port,
+        })
     }
 }
 
@@ -113,15 +134,15 @@ mod tests {
 
     #[tokio::test]
     async fn all_replicas_are_one_target() {
-        let of = async |addresses: &[&str]| servers(addresses).target().await.expect("found");
-        let several = of(&["127.0.0.1:7081", "127.0.0.1:7082"]).await;
+        let target = async |addresses: &[&str]| servers(addresses).target().await.expect("found");
+        let several = target(&["127.0.0.1:7081", "127.0.0.1:7082"]).await;
         assert_eq!(several, "ipv4:127.0.0.1:7081,127.0.0.1:7082");
-        let v6 = of(&["[::1]:7081", "[::1]:7082"]).await;
+        let v6 = target(&["[::1]:7081", "[::1]:7082"]).await;
         assert_eq!(v6, "ipv6:[::1]:7081,[::1]:7082");
-        assert_eq!(of(&["[::1]:7081"]).await, "dns:///[::1]:7081");
-        assert_eq!(of(&["127.0.0.1:7081"]).await, "dns:///127.0.0.1:7081");
-        let both = of(&["[::1]:7081", "127.0.0.1:7082"]).await;
+        assert_eq!(target(&["[::1]:7081"]).await, "dns:///[::1]:7081");
+        assert_eq!(target(&["127.0.0.1:7081"]).await, "dns:///127.0.0.1:7081");
+        let both = target(&["[::1]:7081", "127.0.0.1:7082"]).await;
         assert_eq!(both, "ipv4:127.0.0.1:7082");
-        assert_eq!(of(&["registry:7080"]).await, "dns:///registry:7080");
+        assert_eq!(target(&["registry:7080"]).await, "dns:///registry:7080");
     }
 }

@@ -38,10 +38,10 @@ impl TlsFiles {
         global: &GlobalArgs,
         secrets: Option<&Path>,
     ) -> Result<Option<TlsFiles>, CliError> {
-        let directory = global.tls_dir();
-        let files =
-            directory.map(|directory| TlsFiles::read(directory, secrets.unwrap_or(directory)));
-        files.transpose()
+        let Some(directory) = global.tls_dir() else {
+            return Ok(None);
+        };
+        TlsFiles::read(directory, secrets.unwrap_or(directory)).map(Some)
     }
 
     fn read(directory: &Path, secrets: &Path) -> Result<TlsFiles, CliError> {
@@ -52,7 +52,7 @@ impl TlsFiles {
         let identity = loaded.identity();
         let domain = identity.trust_domain();
         // The replicas' URI SANs are only predictable when the built-in roles are in use.
-        let replica_prefix = RoleMapping::builtin(identity).and(domain);
+        let replica_domain = RoleMapping::builtin(identity).and(domain);
 
         let path = |name: &str| -> io::Result<String> {
             Ok(absolute(directory.join(name))?.display().to_string())
@@ -62,7 +62,7 @@ impl TlsFiles {
             key: path(KEY_FILE)?,
             ca: path(CA_FILE)?,
             secrets: absolute(secrets)?.display().to_string(),
-            replica_prefix: replica_prefix.map(|domain| format!("spiffe://{domain}/replica")),
+            replica_prefix: replica_domain.map(|domain| format!("spiffe://{domain}/replica")),
         })
     }
 
@@ -127,11 +127,12 @@ impl TlsFiles {
     }
 
     /// Returns Envoy's TLS transport socket for connecting to the registry.
-    pub(super) fn transport_socket(&self, Servers(servers): &Servers) -> Value {
+    pub(super) fn transport_socket(&self, servers: &Servers) -> Value {
         let names: Vec<Value> = match &self.replica_prefix {
             Some(prefix) => vec![json!({ "san_type": "URI", "matcher": { "prefix": prefix } })],
             None => {
-                let hosts = servers.iter().map(|(host, _)| {
+                let hosts = servers.addresses.iter().map(|server| {
+                    let host = &server.host;
                     let san_type = if is_ip(host) { "IP_ADDRESS" } else { "DNS" };
                     json!({ "san_type": san_type, "matcher": { "exact": host } })
                 });
@@ -162,11 +163,11 @@ impl TlsFiles {
 /// Writing in place would be unsafe: if another user owns the directory, they could plant a symlink
 /// at `path`.
 fn replace_file(path: &Path, text: &str) -> io::Result<()> {
-    let new = path.with_extension("json.new");
+    let temp_path = path.with_extension("json.new");
     // Clean up any leftover from an earlier run. If removal fails, `create_new` reports an error.
-    let _ = fs::remove_file(&new);
-    let mut file = fs::File::create_new(&new)?;
+    let _ = fs::remove_file(&temp_path);
+    let mut file = fs::File::create_new(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(new, path)
+    fs::rename(temp_path, path)
 }

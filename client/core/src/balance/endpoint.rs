@@ -176,7 +176,7 @@ impl<C: Connection> Endpoint<C> {
         let duration = now.saturating_duration_since(request.started);
         let was_canceled_late = outcome == Outcome::Canceled
             && !has_response
-            && duration >= self.late_cancel_threshold(now);
+            && duration >= self.late_cancel_threshold();
         let outcome_for_ejection = if was_canceled_late {
             Outcome::Failure
         } else {
@@ -208,13 +208,8 @@ impl<C: Connection> Endpoint<C> {
     }
 
     /// Returns how long a request must have waited for its cancellation to count as a failure.
-    fn late_cancel_threshold(&self, now: Instant) -> Duration {
-        let is_idle = false;
-        let latency = self
-            .stats()
-            .latency()
-            .get(now, is_idle)
-            .unwrap_or(LATENCY_DEFAULT);
+    fn late_cancel_threshold(&self) -> Duration {
+        let latency = self.stats().latency().get().unwrap_or(LATENCY_DEFAULT);
         LATE_CANCEL_MIN.max(latency * LATE_CANCEL_LATENCY_FACTOR)
     }
 }

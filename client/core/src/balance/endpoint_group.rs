@@ -11,6 +11,7 @@ use crate::balance::locality::{LocalityWeights, Tier};
 use crate::balance::maglev::Table;
 use crate::balance::picker_config::PickerConfig;
 use crate::balance::picker_state::EndpointGroupState;
+use crate::balance::weighted_round_robin::WeightedItem;
 use crate::policy::Balancing;
 use crate::sticky::StickyKey;
 
@@ -80,15 +81,14 @@ impl<T> EndpointGroup<T> {
         rng: &mut impl Rng,
     ) -> Self {
         let name = Arc::clone(&group.name);
-        let (uses_hash, is_round_robin) = match config.balancing {
-            Balancing::LeastLoaded => (false, false),
-            Balancing::RoundRobin => (false, true),
-            Balancing::ConsistentHash => (true, false),
-        };
 
         // The hash table and zone list include every candidate, even those out of rotation.
-        let table_endpoints =
-            uses_hash.then(|| group.candidates.iter().map(id_and_capacity).collect());
+        let table_endpoints: Option<Vec<WeightedItem>> = match config.balancing {
+            Balancing::ConsistentHash => {
+                Some(group.candidates.iter().map(weigh_by_capacity).collect())
+            }
+            Balancing::LeastLoaded | Balancing::RoundRobin => None,
+        };
         let zones: Vec<Arc<str>> = match config.zone {
             Some(_) => group
                 .candidates
@@ -110,35 +110,29 @@ impl<T> EndpointGroup<T> {
             Some(zone) => LocalityWeights::by_zone(zone, zones.into_iter(), &mut endpoints),
             None => LocalityWeights::by_capacity(&endpoints),
         };
-        let mut tier = |first: usize, weights: Vec<u32>, current| {
-            let ids = endpoints[first..]
+
+        let mut build_tier = |first: usize, weights: Vec<u32>, schedule: &mut _| {
+            let items = endpoints[first..]
                 .iter()
-                .map(|(_, candidate)| candidate.id_hash);
-            let weighted = ids.zip(weights).collect();
-            Tier::new(first, weighted, is_round_robin.then_some(current), rng)
+                .zip(weights)
+                .map(|((_, candidate), weight)| WeightedItem {
+                    id_hash: candidate.id_hash,
+                    weight,
+                })
+                .collect();
+            Tier::new(first, items, config.balancing, schedule, rng)
         };
         let spillover_from = weights.local.len();
-        let local = tier(0, weights.local, &mut state.local);
+        let local = build_tier(0, weights.local, &mut state.local);
         let spillover = (!weights.spillover.is_empty())
-            .then(|| tier(spillover_from, weights.spillover, &mut state.spillover));
+            .then(|| build_tier(spillover_from, weights.spillover, &mut state.spillover));
 
         let consistent_hash = table_endpoints
             .map(|candidates| ConsistentHash::new(candidates, &endpoints, &mut state.table));
 
-        let total_capacity: f64 = endpoints
-            .iter()
-            .map(|(_, candidate)| f64::from(candidate.capacity))
-            .sum();
-        let average = total_capacity / endpoints.len().max(1) as f64;
-        let endpoints = endpoints.into_iter().map(|(_, candidate)| GroupEndpoint {
-            relative_capacity: f64::from(candidate.capacity) / average,
-            stats: candidate.stats,
-            target: candidate.target,
-        });
-
         Self {
             name,
-            endpoints: endpoints.collect(),
+            endpoints: into_group_endpoints(endpoints),
             local,
             spillover,
             local_share: weights.local_share,
@@ -281,18 +275,39 @@ fn less_loaded<'a, T>(
     }
 }
 
-fn id_and_capacity<T>(candidate: &Candidate<T>) -> (u64, u32) {
-    (candidate.id_hash, candidate.capacity)
+/// Converts the candidates in rotation, expressing each capacity relative to their average.
+fn into_group_endpoints<T>(active: Vec<(usize, Candidate<T>)>) -> Box<[GroupEndpoint<T>]> {
+    let total_capacity: f64 = active
+        .iter()
+        .map(|(_, candidate)| f64::from(candidate.capacity))
+        .sum();
+    let average_capacity = total_capacity / active.len().max(1) as f64;
+
+    active
+        .into_iter()
+        .map(|(_, candidate)| GroupEndpoint {
+            relative_capacity: f64::from(candidate.capacity) / average_capacity,
+            stats: candidate.stats,
+            target: candidate.target,
+        })
+        .collect()
+}
+
+fn weigh_by_capacity<T>(candidate: &Candidate<T>) -> WeightedItem {
+    WeightedItem {
+        id_hash: candidate.id_hash,
+        weight: candidate.capacity,
+    }
 }
 
 // === impl ConsistentHash ===
 
 impl ConsistentHash {
-    /// Builds the lookup from every candidate's `(id_hash, capacity)`.
+    /// Builds the lookup from every candidate, weighted by capacity.
     ///
     /// `active` lists the endpoints in rotation, each with its index in `candidates`.
     fn new<T>(
-        candidates: Vec<(u64, u32)>,
+        candidates: Vec<WeightedItem>,
         active: &[(usize, Candidate<T>)],
         table: &mut Option<Arc<Table>>,
     ) -> Self {

@@ -164,9 +164,9 @@ impl<C: Connection> EndpointSet<C> {
             self.set_endpoints(view, now, &mut connect);
         }
 
-        let has_ejections = self.detect_outliers(now, rng);
-        let has_stepped = self.slow_start.advance(now);
-        released || has_ejections || has_stepped
+        let ejections_changed = self.detect_outliers(now, rng);
+        let slow_start_advanced = self.slow_start.advance(now);
+        released || ejections_changed || slow_start_advanced
     }
 
     /// Returns when [`EndpointSet::tick`] is next due.
@@ -293,9 +293,15 @@ impl<C: Connection> EndpointSet<C> {
 
     /// Returns one flag per instance in `group`: `true` if this caller should connect to the
     /// instance.
+    ///
     /// Without subsetting, every instance is selected. With subsetting, disconnected instances get
     /// replacements, and connections beyond the subset size are deducted from `spare`.
-    fn select(&self, group: &Group, endpoints: &Endpoints<C>, spare: &mut usize) -> Vec<bool> {
+    fn select_instances(
+        &self,
+        group: &Group,
+        endpoints: &Endpoints<C>,
+        spare: &mut usize,
+    ) -> Vec<bool> {
         let Some(size) = self.subset_size(group) else {
             return vec![true; group.instances.len()];
         };
@@ -346,14 +352,18 @@ impl<C: Connection> EndpointSet<C> {
         // by name. Every group gets at least one connection so that it can receive traffic.
         let has_priority =
             |other: &&Group| (other.weight, &group.name) > (group.weight, &other.name);
-        let taken: usize = self
+        let reserved_connections: usize = self
             .view
             .groups
             .iter()
             .filter(has_priority)
             .map(|other| other.instances.len().min(policy_max))
             .sum();
-        let available = self.caller.connections_max.saturating_sub(taken).max(1);
+        let available = self
+            .caller
+            .connections_max
+            .saturating_sub(reserved_connections)
+            .max(1);
 
         let size = policy_max.min(available);
         (size < group.instances.len()).then_some(size)
@@ -373,7 +383,7 @@ impl<C: Connection> EndpointSet<C> {
         let mut spare = self.spare_connections();
         for group in &self.view.groups {
             let group_load = self.loads.group(&group.name);
-            let selected = self.select(group, &previous, &mut spare);
+            let selected = self.select_instances(group, &previous, &mut spare);
 
             for (instance, is_selected) in group.instances.iter().zip(selected) {
                 // A draining instance doesn't exit until its connections close, so close ours.

@@ -122,6 +122,7 @@ impl EndpointStats {
     }
 
     /// Returns `true` if the registry has listed the instance since the last disconnect.
+    ///
     /// After a disconnect, an unrelated process could take over the address. A new connection is
     /// therefore unverified until the registry lists the instance again.
     pub(crate) fn is_verified(&self) -> bool {
@@ -154,6 +155,10 @@ impl EndpointStats {
 
     /// Returns the expected latency, or `None` before the first response.
     pub(crate) fn expected_latency(&self, now: Instant) -> Option<Duration> {
-        self.latency.get(now, self.in_flight() == 0)
+        if self.in_flight() == 0 {
+            self.latency.get_decayed(now)
+        } else {
+            self.latency.get()
+        }
     }
 }

@@ -169,6 +169,7 @@ fn choose_level<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> Fall
 
 impl<T> CandidateGroup<T> {
     /// Returns `true` if any endpoint is connected or connecting.
+    ///
     /// If endpoints that are still connecting were excluded, the first group to connect would
     /// briefly receive all the traffic.
     pub(crate) fn is_reachable(&self) -> bool {

@@ -7,26 +7,46 @@ use crate::sticky::{BUCKETS, Bucket};
 /// Contiguous bucket ranges, laid out in the route's bucket order.
 #[derive(Debug, Default)]
 pub(crate) struct HashBuckets {
-    /// Each range's exclusive end, and the index of the active group that owns it.
-    ranges: Box<[(u16, usize)]>,
+    ranges: Box<[BucketRange]>,
+}
+
+/// A group's share of the buckets.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BucketShare {
+    pub(crate) weight: u32,
+    /// The group's index among the active groups, or `None` if it can't receive traffic.
+    pub(crate) group: Option<usize>,
+}
+
+/// A run of buckets that starts where the previous one ends.
+#[derive(Debug)]
+struct BucketRange {
+    /// Exclusive.
+    end: u16,
+    /// See [`BucketShare::group`].
+    group: Option<usize>,
 }
 
 impl HashBuckets {
-    /// Assigns bucket ranges, given each group's weight and its index among the active groups.
-    /// The index is `None` for a group that can't receive traffic. The active groups keep their own
-    /// buckets, and divide that group's buckets among themselves by weight.
-    pub(crate) fn new(groups: &[(u32, Option<usize>)]) -> Self {
-        let active: Vec<(u32, usize)> = groups
+    /// Assigns a range of buckets to each share, in order.
+    ///
+    /// If a group can't receive traffic, the active groups keep their own buckets and divide that
+    /// group's buckets among themselves by weight.
+    pub(crate) fn new(shares: &[BucketShare]) -> Self {
+        let active_shares: Vec<BucketShare> = shares
             .iter()
-            .filter_map(|(weight, position)| Some((*weight, (*position)?)))
+            .filter(|share| share.group.is_some())
+            .copied()
             .collect();
 
         let mut ranges = Vec::new();
         let mut start = 0;
-        for (end, position) in divide(0, BUCKETS, groups) {
-            match position {
-                Some(position) => ranges.push((end, position)),
-                None => ranges.extend(divide(start, end, &active)),
+        for range in divide(0, BUCKETS, shares) {
+            let end = range.end;
+            if range.group.is_some() {
+                ranges.push(range);
+            } else {
+                ranges.extend(divide(start, end, &active_shares));
             }
             start = end;
         }
@@ -38,9 +58,10 @@ impl HashBuckets {
 
     /// Returns the index of the group that owns `bucket`, or `None` if no group is active.
     pub(crate) fn group_for_bucket(&self, bucket: Bucket) -> Option<usize> {
-        let is_before = |(end, _): &(u16, usize)| *end <= bucket.number();
-        let (_, group) = self.ranges.get(self.ranges.partition_point(is_before))?;
-        Some(*group)
+        let index = self
+            .ranges
+            .partition_point(|range| range.end <= bucket.number());
+        self.ranges.get(index)?.group
     }
 }
 
@@ -50,14 +71,19 @@ pub(crate) fn rank(order: &[Arc<str>], group: &str) -> usize {
     position.unwrap_or(order.len())
 }
 
-/// Splits `start..end` by weight, returning each subrange's end and its group.
-fn divide<G: Copy>(start: u16, end: u16, groups: &[(u32, G)]) -> Vec<(u16, G)> {
-    let total_weight: u64 = groups.iter().map(|(weight, _)| u64::from(*weight)).sum();
-    let mut cumulative = 0;
-    let range_end = |(weight, group): &(u32, G)| {
-        cumulative += u64::from(*weight);
-        let length = u64::from(end - start) * cumulative / total_weight.max(1);
-        (start + length as u16, *group)
-    };
-    groups.iter().map(range_end).collect()
+/// Splits `start..end` into one range per share, in proportion to their weights.
+fn divide(start: u16, end: u16, shares: &[BucketShare]) -> Vec<BucketRange> {
+    let total_weight: u64 = shares.iter().map(|share| u64::from(share.weight)).sum();
+
+    let mut ranges = Vec::with_capacity(shares.len());
+    let mut cumulative_weight = 0;
+    for share in shares {
+        cumulative_weight += u64::from(share.weight);
+        let offset = u64::from(end - start) * cumulative_weight / total_weight.max(1);
+        ranges.push(BucketRange {
+            end: start + offset as u16,
+            group: share.group,
+        });
+    }
+    ranges
 }

@@ -42,22 +42,25 @@ impl LatencyAverage {
     /// Records a failed request's duration, but only if it exceeds the average. Otherwise, an
     /// endpoint could attract traffic by failing fast.
     pub(crate) fn record_failure(&self, now: Instant, duration: Duration) {
-        let is_idle = false;
-        if self
-            .get(now, is_idle)
-            .is_some_and(|average| average < duration)
-        {
+        if self.get().is_some_and(|average| average < duration) {
             self.record(now, duration);
         }
     }
 
     /// Returns the average, or `None` before the first response.
-    ///
-    /// The average decays while the endpoint is idle, so a slow endpoint is eventually tried again.
-    pub(crate) fn get(&self, now: Instant, is_idle: bool) -> Option<Duration> {
+    pub(crate) fn get(&self) -> Option<Duration> {
         let average = (*self.lock())?;
-        let decay = if is_idle { average.decay(now) } else { 1.0 };
-        Some(Duration::from_secs_f64(average.seconds * decay))
+        Some(Duration::from_secs_f64(average.seconds))
+    }
+
+    /// Returns the average, decayed by the time since the last response.
+    ///
+    /// Use this for an idle endpoint, so that a slow one is eventually tried again.
+    pub(crate) fn get_decayed(&self, now: Instant) -> Option<Duration> {
+        let average = (*self.lock())?;
+        Some(Duration::from_secs_f64(
+            average.seconds * average.decay(now),
+        ))
     }
 
     pub(crate) fn reset(&self) {
@@ -92,9 +95,9 @@ mod tests {
             for at in (from..to).step_by(50) {
                 latency.record(started + ms(at), ms(latency_ms));
             }
-            latency.get(started + ms(to), false).unwrap()
+            latency.get().unwrap()
         };
-        assert_eq!(latency.get(started, false), None);
+        assert_eq!(latency.get(), None);
         assert_eq!(record(0, 1_000, 10), ms(10));
         assert!(record(1_000, 1_050, 200) < ms(20));
         assert!(record(1_050, 6_000, 100) > ms(60));
@@ -105,8 +108,8 @@ mod tests {
     fn average_decays_only_while_idle() {
         let (latency, started) = (LatencyAverage::default(), Instant::now());
         latency.record(started, ms(100));
-        assert_eq!(latency.get(started + DECAY, false), Some(ms(100)));
-        let decayed = latency.get(started + DECAY, true).unwrap();
+        assert_eq!(latency.get(), Some(ms(100)));
+        let decayed = latency.get_decayed(started + DECAY).unwrap();
         assert!(decayed > ms(36) && decayed < ms(37), "{decayed:?}");
     }
 
@@ -114,11 +117,11 @@ mod tests {
     fn fast_failure_does_not_lower_the_average() {
         let (latency, started) = (LatencyAverage::default(), Instant::now());
         latency.record_failure(started, ms(1));
-        assert_eq!(latency.get(started, false), None);
+        assert_eq!(latency.get(), None);
         latency.record(started, ms(50));
         latency.record_failure(started + DECAY, ms(1));
-        assert_eq!(latency.get(started, false), Some(ms(50)));
+        assert_eq!(latency.get(), Some(ms(50)));
         latency.record_failure(started + DECAY, ms(500));
-        assert!(latency.get(started, false) > Some(ms(300)));
+        assert!(latency.get() > Some(ms(300)));
     }
 }

@@ -11,8 +11,9 @@ use rand::distr::weighted::WeightedIndex;
 use rand::{Rng, RngExt};
 
 use crate::balance::fallback::Candidate;
-use crate::balance::weighted_round_robin::{Order, WeightedRoundRobin};
+use crate::balance::weighted_round_robin::{Order, WeightedItem, WeightedRoundRobin};
 use crate::balance::zone_split::ZoneSplit;
+use crate::policy::Balancing;
 
 /// Spillover weights are scaled so that the largest has this value, then rounded to integers.
 const WEIGHT_SCALE: f64 = 1_000.0;
@@ -40,20 +41,30 @@ pub(crate) struct LocalityWeights {
 // === impl Tier ===
 
 impl Tier {
-    /// Creates a tier starting at index `first`, given each endpoint's `(id_hash, weight)`.
+    /// Creates a tier starting at index `first`.
+    ///
+    /// `schedule` is the previous picker's round-robin schedule, which is reused or replaced if
+    /// `balancing` is round robin.
     pub(crate) fn new(
         first: usize,
-        endpoints: Vec<(u64, u32)>,
-        round_robin: Option<&mut Option<Arc<WeightedRoundRobin>>>,
+        endpoints: Vec<WeightedItem>,
+        balancing: Balancing,
+        schedule: &mut Option<Arc<WeightedRoundRobin>>,
         rng: &mut impl Rng,
     ) -> Self {
-        let weights = endpoints.iter().map(|(_, weight)| u64::from(*weight));
+        let weights = endpoints.iter().map(|endpoint| u64::from(endpoint.weight));
         Self {
             endpoints: first..first + endpoints.len(),
             weights: WeightedIndex::new(weights).ok(),
-            round_robin: round_robin.map(|current| {
-                WeightedRoundRobin::reuse_or_rebuild(current, endpoints, Order::Even, rng)
-            }),
+            round_robin: match balancing {
+                Balancing::RoundRobin => Some(WeightedRoundRobin::reuse_or_rebuild(
+                    schedule,
+                    endpoints,
+                    Order::Even,
+                    rng,
+                )),
+                Balancing::LeastLoaded | Balancing::ConsistentHash => None,
+            },
         }
     }
 
@@ -75,10 +86,10 @@ impl Tier {
         let weights = self.weights.as_ref()?;
         let count = self.endpoints.len();
         let first = weights.sample(rng);
-        let second = match weights.sample(rng) {
-            same if same == first && count > 1 => (first + rng.random_range(1..count)) % count,
-            other => other,
-        };
+        let mut second = weights.sample(rng);
+        if second == first && count > 1 {
+            second = (first + rng.random_range(1..count)) % count;
+        }
         Some((self.endpoints.start + first, self.endpoints.start + second))
     }
 }

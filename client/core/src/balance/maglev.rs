@@ -5,6 +5,8 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
+use crate::balance::weighted_round_robin::WeightedItem;
+
 /// Available table sizes. They are prime so that any step size visits every slot.
 ///
 /// Groups of up to 655 endpoints get at least 100 slots per endpoint, which keeps their shares
@@ -32,8 +34,8 @@ const PROBES_PER_SLOT_MAX: u32 = 32;
 /// 2016, section 3.4.
 #[derive(Debug)]
 pub(crate) struct Table {
-    /// Each endpoint's `(id_hash, capacity)`.
-    endpoints: Box<[(u64, u32)]>,
+    /// The endpoints, weighted by capacity.
+    endpoints: Box<[WeightedItem]>,
     /// Each slot's owner, as an index into `endpoints`.
     slots: Box<[u16]>,
 }
@@ -44,13 +46,22 @@ struct Preference {
     step: u32,
 }
 
+/// An endpoint's claim to its next slot. Claims are ordered by total cost, then by endpoint.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Claim {
+    /// The cost of the endpoint's slots, including the one being claimed.
+    total_cost: u64,
+    endpoint: usize,
+    cost_per_slot: u64,
+}
+
 impl Table {
     /// Returns the table in `current`, rebuilding it first if the endpoints have changed.
     ///
-    /// `endpoints` contains `(id_hash, capacity)` pairs. Capacities must be nonzero.
+    /// Weights must be nonzero.
     pub(crate) fn reuse_or_rebuild(
         current: &mut Option<Arc<Self>>,
-        endpoints: Vec<(u64, u32)>,
+        endpoints: Vec<WeightedItem>,
     ) -> Arc<Self> {
         match current {
             Some(current) if *current.endpoints == *endpoints => Arc::clone(current),
@@ -58,7 +69,7 @@ impl Table {
         }
     }
 
-    fn new(endpoints: Vec<(u64, u32)>) -> Self {
+    fn new(endpoints: Vec<WeightedItem>) -> Self {
         let fits = !endpoints.is_empty() && endpoints.len() <= ENDPOINTS_MAX;
         Self {
             slots: if fits {
@@ -84,7 +95,7 @@ impl Table {
 }
 
 /// Builds the table's slots, each holding an index into `endpoints`.
-fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
+fn fill(endpoints: &[WeightedItem]) -> Box<[u16]> {
     const FREE: u16 = u16::MAX;
     /// Fixed-point scale. Claiming a slot costs an endpoint `COST_SCALE / capacity`.
     const COST_SCALE: u64 = 1 << 40;
@@ -95,9 +106,9 @@ fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
 
     let mut preferences: Vec<Preference> = endpoints
         .iter()
-        .map(|(id_hash, _)| Preference {
-            next: (*id_hash as u32) % size,
-            step: ((id_hash >> 32) as u32) % (size - 1) + 1,
+        .map(|endpoint| Preference {
+            next: (endpoint.id_hash as u32) % size,
+            step: ((endpoint.id_hash >> 32) as u32) % (size - 1) + 1,
         })
         .collect();
 
@@ -105,9 +116,13 @@ fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
     let mut claims: BinaryHeap<_> = endpoints
         .iter()
         .enumerate()
-        .map(|(position, (_, capacity))| {
-            let cost = COST_SCALE / u64::from((*capacity).max(1));
-            Reverse((cost, position, cost))
+        .map(|(position, endpoint)| {
+            let cost = COST_SCALE / u64::from(endpoint.weight.max(1));
+            Reverse(Claim {
+                total_cost: cost,
+                endpoint: position,
+                cost_per_slot: cost,
+            })
         })
         .collect();
 
@@ -115,11 +130,11 @@ fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
     let mut probes_left = PROBES_PER_SLOT_MAX * size;
     let mut in_order = 0..size as usize;
     for _ in 0..size {
-        let Some(Reverse((spent, position, cost))) = claims.pop() else {
+        let Some(Reverse(mut claim)) = claims.pop() else {
             break;
         };
 
-        let preference = &mut preferences[position];
+        let preference = &mut preferences[claim.endpoint];
         while slots[preference.next as usize] != FREE && probes_left > 0 {
             preference.advance(size);
             probes_left -= 1;
@@ -129,8 +144,9 @@ fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
             _ => preference.next as usize,
         };
 
-        slots[slot] = position as u16;
-        claims.push(Reverse((spent + cost, position, cost)));
+        slots[slot] = claim.endpoint as u16;
+        claim.total_cost += claim.cost_per_slot;
+        claims.push(Reverse(claim));
     }
 
     slots.into()
@@ -150,20 +166,27 @@ mod tests {
     use super::*;
     use xxhash_rust::xxh3::xxh3_64;
 
-    fn endpoints(numbers: impl Iterator<Item = usize>) -> Vec<(u64, u32)> {
+    fn endpoints(numbers: impl Iterator<Item = usize>) -> Vec<WeightedItem> {
         numbers
-            .map(|number| (xxh3_64(format!("i{number}").as_bytes()), 100))
+            .map(|number| WeightedItem {
+                id_hash: xxh3_64(format!("i{number}").as_bytes()),
+                weight: 100,
+            })
             .collect()
     }
 
-    fn first(table: &Table, key: u64) -> (u64, u32) {
+    fn first(table: &Table, key: u64) -> WeightedItem {
         let hash = xxh3_64(&key.to_le_bytes());
         table.endpoints[table.preferences(hash).next().unwrap()]
     }
 
     #[test]
     fn endpoints_with_equal_preferences_get_equal_shares() {
-        let table = Table::new(vec![(7, 100); 20_000]);
+        let endpoint = WeightedItem {
+            id_hash: 7,
+            weight: 100,
+        };
+        let table = Table::new(vec![endpoint; 20_000]);
         let mut counts = vec![0; 20_000];
         table
             .preferences(0)
@@ -174,7 +197,7 @@ mod tests {
     #[test]
     fn slots_are_proportional_to_capacity() {
         let mut uneven = endpoints(0..50);
-        uneven[7].1 = 300;
+        uneven[7].weight = 300;
         let table = Table::new(uneven.clone());
         let mut counts = [0_u32; 50];
         for slot in &table.slots {

@@ -32,6 +32,7 @@ impl Default for OutlierCounters {
 impl OutlierCounters {
     /// Records an outcome. Returns `true` if the endpoint just reached the consecutive failure
     /// limit.
+    ///
     /// Lost connections aren't counted, because a disconnected endpoint is already out of rotation.
     pub(crate) fn record(&self, outcome: Outcome) -> bool {
         match outcome {
@@ -76,10 +77,14 @@ impl OutlierCounters {
         self.failure_limit.store(failures, Ordering::Relaxed);
     }
 
-    /// Returns `(successes, failures)` for the current interval.
-    pub(crate) fn interval_counts(&self) -> (u32, u32) {
-        let successes = self.successes.load(Ordering::Relaxed);
-        (successes, self.failures.load(Ordering::Relaxed))
+    /// Returns the number of successes in the current interval.
+    pub(crate) fn successes(&self) -> u32 {
+        self.successes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of failures in the current interval.
+    pub(crate) fn failures(&self) -> u32 {
+        self.failures.load(Ordering::Relaxed)
     }
 
     pub(crate) fn start_interval(&self) {

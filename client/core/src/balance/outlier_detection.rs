@@ -107,7 +107,7 @@ impl OutlierDetector {
         let ends = self
             .ejections
             .values()
-            .filter_map(|ejections| ejections.expires_at);
+            .filter_map(|history| history.expires_at);
         ends.fold(self.interval_end, Instant::min)
     }
 
@@ -177,26 +177,24 @@ impl OutlierDetector {
                 0
             });
 
-            let ejections = self.ejections.get_mut(host.id);
-            let expires_at = ejections
-                .as_ref()
-                .and_then(|ejections| ejections.expires_at);
+            let history = self.ejections.get_mut(host.id);
+            let expires_at = history.as_ref().and_then(|history| history.expires_at);
             let is_over = expires_at.is_none_or(|expires_at| expires_at <= now) || !host.is_serving;
-            let ends = counters.is_ejected() && (is_over || !policy.enabled);
-            if ends {
+            let should_end = counters.is_ejected() && (is_over || !policy.enabled);
+            if should_end {
                 changes.push(EjectionChange::new(host, None));
             }
-            if ends || !policy.enabled {
+            if should_end || !policy.enabled {
                 counters.enter_half_open();
             }
 
             // The ejected flag lives in the connection's counters, so replacing the connection also
             // ends an ejection. Once the flag is unset, clear the expiry so that `next_check`
             // doesn't return a stale time.
-            if let Some(ejections) = ejections
+            if let Some(history) = history
                 && !counters.is_ejected()
             {
-                ejections.expires_at = None;
+                history.expires_at = None;
             }
         }
 
@@ -207,13 +205,13 @@ impl OutlierDetector {
     /// that its next ejection is shorter.
     fn start_interval(&mut self, hosts: &[Host<'_>]) {
         for host in hosts {
-            let (successes, _) = host.counters.interval_counts();
+            let successes = host.counters.successes();
             host.counters.start_interval();
-            if let Some(ejections) = self.ejections.get_mut(host.id)
+            if let Some(history) = self.ejections.get_mut(host.id)
                 && successes > 0
                 && !host.counters.is_ejected()
             {
-                ejections.count = ejections.count.saturating_sub(1);
+                history.count = history.count.saturating_sub(1);
             }
         }
     }
@@ -226,16 +224,16 @@ impl OutlierDetector {
         host: &Host<'_>,
         rng: &mut impl Rng,
     ) -> Duration {
-        let ejections = self.ejections.entry(Arc::clone(host.id)).or_default();
-        ejections.count = ejections.count.saturating_add(1);
+        let history = self.ejections.entry(Arc::clone(host.id)).or_default();
+        history.count = history.count.saturating_add(1);
 
         let duration = policy
             .base_ejection
-            .saturating_mul(ejections.count)
+            .saturating_mul(history.count)
             .min(EJECTION_MAX.max(policy.base_ejection))
             .mul_f64(1.0 + rng.random_range(0.0..=EJECTION_JITTER));
 
-        ejections.expires_at = Some(now + duration);
+        history.expires_at = Some(now + duration);
         host.counters.eject();
         duration
     }
@@ -254,6 +252,7 @@ impl EjectionChange {
 }
 
 /// Returns how many more endpoints may be ejected from each group.
+///
 /// The limit is `max_ejected_percent` of the group's serving endpoints, or one endpoint if that is
 /// more. A group's last serving endpoint is never ejected.
 fn ejection_quotas<'a>(
@@ -288,8 +287,8 @@ fn ejection_quotas<'a>(
 fn success_rate_outliers<'h, 'a>(hosts: &'h [Host<'a>]) -> Vec<(&'h Host<'a>, EjectionReason)> {
     let mut groups: BTreeMap<&Arc<str>, Vec<(&'h Host<'a>, f64)>> = BTreeMap::new();
     for host in hosts.iter().filter(|host| host.is_serving) {
-        let (successes, failures) = host.counters.interval_counts();
-        let requests = successes.saturating_add(failures);
+        let successes = host.counters.successes();
+        let requests = successes.saturating_add(host.counters.failures());
         if requests >= RATE_REQUESTS_MIN {
             let rate = f64::from(successes) / f64::from(requests);
             groups.entry(host.group).or_default().push((host, rate));

@@ -11,6 +11,7 @@ use crate::sticky::{Affinity, Bucket};
 
 /// A request that has failed on two endpoints is retried in another group, provided that the
 /// original group receives at most this share of traffic.
+///
 /// Switching groups lets requests survive a bad canary early in a rollout. The limit keeps a large
 /// group's retries from overloading a small group.
 const FAILOVER_SHARE_MAX: f64 = 0.5;

@@ -14,11 +14,11 @@ use crate::balance::endpoint_group::{EndpointGroup, Locality};
 use crate::balance::fallback::{
     CandidateGroup, Fallback, FallbackLevel, should_wait, weights_by_capacity,
 };
-use crate::balance::hash_buckets::{HashBuckets, rank};
+use crate::balance::hash_buckets::{BucketShare, HashBuckets, rank};
 use crate::balance::picker_config::PickerConfig;
 use crate::balance::picker_state::PickerState;
 use crate::balance::unreachable::UnreachableCounter;
-use crate::balance::weighted_round_robin::{Order, WeightedRoundRobin};
+use crate::balance::weighted_round_robin::{Order, WeightedItem, WeightedRoundRobin};
 use crate::sticky::{Affinity, Bucket, StickyKey};
 use crate::view::View;
 
@@ -102,12 +102,12 @@ impl<T> Picker<T> {
         let (weights, buckets) = match fallback.level {
             FallbackLevel::Weighted => {
                 let weights = active.iter().map(|group| group.weight).collect();
-                (weights, hash_buckets(route.into_iter()))
+                (weights, assign_buckets(route.into_iter()))
             }
             _ => {
                 // Fallback groups have no weight in the route, so split traffic by capacity.
                 let weights = weights_by_capacity(&active);
-                let buckets = hash_buckets(weights.iter().map(|weight| BucketOwner {
+                let buckets = assign_buckets(weights.iter().map(|weight| BucketOwner {
                     rank: 0,
                     weight: *weight,
                     accepts_requests: true,
@@ -116,10 +116,16 @@ impl<T> Picker<T> {
             }
         };
 
-        let ids = active.iter().map(|group| xxh3_64(group.name.as_bytes()));
-        let weighted = ids.zip(weights).collect();
+        let items = active
+            .iter()
+            .zip(weights)
+            .map(|(group, weight)| WeightedItem {
+                id_hash: xxh3_64(group.name.as_bytes()),
+                weight,
+            })
+            .collect();
         let round_robin =
-            WeightedRoundRobin::reuse_or_rebuild(&mut state.groups, weighted, Order::Random, rng);
+            WeightedRoundRobin::reuse_or_rebuild(&mut state.groups, items, Order::Random, rng);
 
         let is_active = |name: &Arc<str>| active.iter().any(|group| group.name == *name);
         state.endpoints.retain(|name, _| is_active(name));
@@ -354,24 +360,29 @@ impl<T> Default for PickerSource<T> {
 }
 
 /// Assigns bucket ranges to `groups` in rank order.
+///
 /// Each range identifies its owner by an index into [`Picker::groups`]. Groups with
 /// `accepts_requests` set must therefore be passed in that list's order.
-fn hash_buckets(groups: impl Iterator<Item = BucketOwner>) -> HashBuckets {
+fn assign_buckets(groups: impl Iterator<Item = BucketOwner>) -> HashBuckets {
     let mut positions = 0..;
-    let mut ranked: Vec<(usize, (u32, Option<usize>))> = groups
+    let mut ranked: Vec<(usize, BucketShare)> = groups
         .map(|group| {
             let position = if group.accepts_requests {
                 positions.next()
             } else {
                 None
             };
-            (group.rank, (group.weight, position))
+            let share = BucketShare {
+                weight: group.weight,
+                group: position,
+            };
+            (group.rank, share)
         })
         .collect();
     ranked.sort_by_key(|(rank, _)| *rank);
 
-    let groups: Vec<_> = ranked.into_iter().map(|(_, group)| group).collect();
-    HashBuckets::new(&groups)
+    let shares: Vec<_> = ranked.into_iter().map(|(_, share)| share).collect();
+    HashBuckets::new(&shares)
 }
 
 #[cfg(test)]

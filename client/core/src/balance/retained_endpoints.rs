@@ -23,9 +23,11 @@ use crate::view::{Group, GroupState, Instance, InstanceStatus, View};
 /// but an operator needs longer to fix a broken registry.
 pub(crate) const RETENTION: Duration = Duration::from_secs(60);
 
-/// Endpoints that are missing from the latest view, keyed by instance ID.
+/// Endpoints that are missing from the latest view.
 #[derive(Debug, Default)]
-pub(crate) struct RetainedEndpoints(BTreeMap<Arc<str>, Retained>);
+pub(crate) struct RetainedEndpoints {
+    by_id: BTreeMap<Arc<str>, Retained>,
+}
 
 #[derive(Debug)]
 struct Retained {
@@ -50,7 +52,7 @@ impl RetainedEndpoints {
         self.release(&is_healthy, now);
 
         let listed: BTreeSet<&str> = next.instances().map(|instance| &*instance.id).collect();
-        self.0.retain(|id, _| !listed.contains(&**id));
+        self.by_id.retain(|id, _| !listed.contains(&**id));
 
         let is_lost = |instance: &&Instance| {
             instance.status == InstanceStatus::Ready
@@ -74,7 +76,7 @@ impl RetainedEndpoints {
                     },
                     expires_at: now + RETENTION,
                 };
-                self.0.insert(Arc::clone(&instance.id), retained);
+                self.by_id.insert(Arc::clone(&instance.id), retained);
             }
         }
 
@@ -87,55 +89,48 @@ impl RetainedEndpoints {
         // Release endpoints whose group is gone, retiring or rolled back. If the view has no groups
         // at all, keep the endpoints, because the registry may have lost the entire service.
         if !next.groups.is_empty() {
-            self.0.retain(|_, retained| is_in_use(&retained.group));
+            self.by_id.retain(|_, retained| is_in_use(&retained.group));
         }
         if has_address_reuse {
-            self.0.clear();
+            self.by_id.clear();
         }
 
         // Previously retained endpoints aren't in `current`, so this counts only the new ones.
         current
             .instances()
-            .filter(|instance| self.0.contains_key(&instance.id))
+            .filter(|instance| self.by_id.contains_key(&instance.id))
             .count()
     }
 
     /// Releases endpoints that have disconnected or outlived [`RETENTION`], returning `true` if
     /// there were any.
     pub(crate) fn release(&mut self, is_healthy: impl Fn(&Instance) -> bool, now: Instant) -> bool {
-        let before = self.0.len();
-        self.0
+        let before = self.by_id.len();
+        self.by_id
             .retain(|_, retained| now < retained.expires_at && is_healthy(&retained.instance));
-        self.0.len() < before
+        self.by_id.len() < before
     }
 
     /// Returns when the next retained endpoint expires.
     pub(crate) fn next_release(&self) -> Option<Instant> {
-        self.0.values().map(|retained| retained.expires_at).min()
+        self.by_id
+            .values()
+            .map(|retained| retained.expires_at)
+            .min()
     }
 
     /// Returns the view with the retained endpoints added.
     pub(crate) fn add_to(&self, view: &Arc<View>) -> Arc<View> {
-        if self.0.is_empty() {
+        if self.by_id.is_empty() {
             return Arc::clone(view);
         }
 
         let mut view = View::clone(view);
         for Retained {
             group, instance, ..
-        } in self.0.values()
+        } in self.by_id.values()
         {
-            let found = view.groups.binary_search_by(|other| other.name.cmp(group));
-            let position = found.unwrap_or_else(|position| {
-                let group = Group {
-                    name: Arc::clone(group),
-                    state: GroupState::Standby,
-                    weight: 0,
-                    instances: Vec::new(),
-                };
-                view.groups.insert(position, group);
-                position
-            });
+            let position = find_or_insert_group(&mut view.groups, group);
             view.groups[position].instances.push(instance.clone());
         }
 
@@ -143,6 +138,23 @@ impl RetainedEndpoints {
             group.instances.sort_by(|a, b| a.id.cmp(&b.id));
         }
         Arc::new(view)
+    }
+}
+
+/// Returns the named group's index in the sorted `groups`, adding it as standby if it's missing.
+fn find_or_insert_group(groups: &mut Vec<Group>, name: &Arc<str>) -> usize {
+    match groups.binary_search_by(|group| group.name.cmp(name)) {
+        Ok(position) => position,
+        Err(position) => {
+            let group = Group {
+                name: Arc::clone(name),
+                state: GroupState::Standby,
+                weight: 0,
+                instances: Vec::new(),
+            };
+            groups.insert(position, group);
+            position
+        }
     }
 }
 

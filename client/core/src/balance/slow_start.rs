@@ -37,7 +37,7 @@ impl SlowStart {
             return;
         }
 
-        let known: BTreeSet<(&str, &str)> = current
+        let already_serving: BTreeSet<(&str, &str)> = current
             .instances()
             .filter(|instance| instance.status.accepts_requests())
             .map(|instance| (&*instance.id, &*instance.address))
@@ -46,12 +46,16 @@ impl SlowStart {
         let mut previous = std::mem::take(&mut self.ramps);
         for instance in next.instances() {
             let is_new = instance.status == InstanceStatus::Ready
-                && !known.contains(&(&*instance.id, &*instance.address));
-            let ramp = is_new.then_some(Ramp {
-                started_at: now,
-                step: 1,
-            });
-            if let Some(ramp) = ramp.or_else(|| previous.remove(&instance.id)) {
+                && !already_serving.contains(&(&*instance.id, &*instance.address));
+            let ramp = if is_new {
+                Some(Ramp {
+                    started_at: now,
+                    step: 1,
+                })
+            } else {
+                previous.remove(&instance.id)
+            };
+            if let Some(ramp) = ramp {
                 self.ramps.insert(Arc::clone(&instance.id), ramp);
             }
         }

@@ -36,8 +36,10 @@ impl SubsetSelector {
     }
 
     /// Selects endpoints in rank order until `size` live endpoints are found.
+    ///
     /// Any disconnected endpoint reached before then is also selected, so that it can rejoin the
     /// subset when it reconnects.
+    ///
     /// Endpoints that aren't ready still need a connection. If there are fewer than `size` live
     /// endpoints, unready endpoints take the unused slots. Any further connections are deducted
     /// from `spare`.
@@ -47,9 +49,12 @@ impl SubsetSelector {
         spare: &mut usize,
         endpoints: &[(&Arc<str>, Health)],
     ) -> Vec<bool> {
-        let hash = |id: &str| xxh3_64_with_seed(id.as_bytes(), self.seed);
+        let hash_at = |position: usize| {
+            let (id, _) = endpoints[position];
+            xxh3_64_with_seed(id.as_bytes(), self.seed)
+        };
         let mut ranked: Vec<usize> = (0..endpoints.len()).collect();
-        ranked.sort_by_cached_key(|position| (Reverse(hash(endpoints[*position].0)), *position));
+        ranked.sort_by_cached_key(|position| (Reverse(hash_at(*position)), *position));
 
         let mut selected = vec![false; endpoints.len()];
         let mut free_slots = size;
@@ -58,22 +63,23 @@ impl SubsetSelector {
             if free_slots == 0 {
                 break;
             }
-            match endpoints[position].1 {
+            let (_, health) = endpoints[position];
+            match health {
                 Health::Alive => {
                     selected[position] = true;
                     free_slots -= 1;
                 }
                 Health::NotConnected => selected[position] = true,
-                Health::LastResort | Health::NotServing => not_ready.push(position),
+                Health::LastResort | Health::NotServing => not_ready.push((position, health)),
             }
         }
 
         // When connections are scarce, prefer last-resort endpoints to ones that can't serve at
         // all. The stable sort preserves rank order within each kind.
-        not_ready.sort_by_key(|position| endpoints[*position].1 == Health::NotServing);
+        not_ready.sort_by_key(|(_, health)| *health == Health::NotServing);
         not_ready.truncate(free_slots.saturating_add(*spare));
         *spare -= not_ready.len().saturating_sub(free_slots);
-        for position in not_ready {
+        for (position, _) in not_ready {
             selected[position] = true;
         }
 

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use rand::Rng;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::balance::hash_buckets::HashBuckets;
-use crate::balance::weighted_round_robin::{Order, WeightedRoundRobin};
+use crate::balance::hash_buckets::{BucketShare, HashBuckets};
+use crate::balance::weighted_round_robin::{Order, WeightedItem, WeightedRoundRobin};
 use crate::load_report::{GroupLoad, Loads};
 use crate::sticky::Bucket;
 
@@ -64,18 +64,27 @@ impl UnreachableGroups {
         let mut turns = Vec::new();
         let mut buckets = Vec::new();
         for (group, weight) in weights.iter().filter(|(_, weight)| *weight > 0) {
-            turns.push((xxh3_64(group.as_bytes()), *weight));
-            buckets.push((*weight, Some(groups.len())));
-            groups.push(unreachable.contains(group).then(|| {
+            turns.push(WeightedItem {
+                id_hash: xxh3_64(group.as_bytes()),
+                weight: *weight,
+            });
+            buckets.push(BucketShare {
+                weight: *weight,
+                group: Some(groups.len()),
+            });
+
+            if unreachable.contains(group) {
                 let unreachable_since = self
                     .unreachable_since
                     .entry(Arc::clone(group))
                     .or_insert(now);
-                UnreachableGroup {
+                groups.push(Some(UnreachableGroup {
                     load: loads.group(group),
                     grace_until: *unreachable_since + GRACE_PERIOD,
-                }
-            }));
+                }));
+            } else {
+                groups.push(None);
+            }
         }
 
         Some(UnreachableCounter {

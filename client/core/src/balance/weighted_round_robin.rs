@@ -11,6 +11,14 @@ const TURNS_MAX: u64 = 16_384;
 /// Minimum turns in a randomized round, so that the pattern doesn't repeat too soon.
 const RANDOM_TURNS_MIN: u64 = 2_048;
 
+/// A group or endpoint that receives traffic in proportion to its weight.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct WeightedItem {
+    /// Hash of the group name or instance ID, stable across processes.
+    pub(crate) id_hash: u64,
+    pub(crate) weight: u32,
+}
+
 /// How turns are arranged within a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Order {
@@ -30,8 +38,7 @@ pub(crate) enum Order {
 /// half that with [`Order::Even`].
 #[derive(Debug)]
 pub(crate) struct WeightedRoundRobin {
-    /// Each item's name hash and weight.
-    items: Box<[(u64, u32)]>,
+    items: Box<[WeightedItem]>,
     /// The schedule, as indexes into `items`.
     round: Box<[u32]>,
     next: AtomicUsize,
@@ -43,7 +50,7 @@ impl WeightedRoundRobin {
     /// A reused schedule continues where it left off. Weights must be nonzero.
     pub(crate) fn reuse_or_rebuild(
         current: &mut Option<Arc<Self>>,
-        items: Vec<(u64, u32)>,
+        items: Vec<WeightedItem>,
         order: Order,
         rng: &mut impl Rng,
     ) -> Arc<Self> {
@@ -53,7 +60,7 @@ impl WeightedRoundRobin {
         }
     }
 
-    fn new(items: Vec<(u64, u32)>, order: Order, rng: &mut impl Rng) -> Self {
+    fn new(items: Vec<WeightedItem>, order: Order, rng: &mut impl Rng) -> Self {
         let mut turns = turn_counts(&items);
         let round = match order {
             Order::Even => build_schedule(&turns, || 0.5),
@@ -84,7 +91,7 @@ impl WeightedRoundRobin {
 
     /// Returns the item's share of turns, from 0 to 1.
     pub(crate) fn share(&self, item: usize) -> f64 {
-        let weight = |(_, weight): &(u64, u32)| f64::from(*weight);
+        let weight = |entry: &WeightedItem| f64::from(entry.weight);
         let total_weight: f64 = self.items.iter().map(weight).sum();
         self.items
             .get(item)
@@ -94,8 +101,8 @@ impl WeightedRoundRobin {
 
 /// Converts weights to turn counts by reducing them to lowest terms, or by scaling them down if the
 /// round would still be too long.
-fn turn_counts(items: &[(u64, u32)]) -> Vec<u64> {
-    let weights = || items.iter().map(|(_, weight)| u64::from(*weight).max(1));
+fn turn_counts(items: &[WeightedItem]) -> Vec<u64> {
+    let weights = || items.iter().map(|item| u64::from(item.weight).max(1));
     let divisor = weights().fold(0, greatest_common_divisor).max(1);
     let total: u64 = weights().sum();
     if total / divisor <= TURNS_MAX {
@@ -136,7 +143,10 @@ mod tests {
     use rand::rngs::SmallRng;
 
     fn round_robin(weights: &[u32], order: Order, rng: &mut SmallRng) -> WeightedRoundRobin {
-        let items = weights.iter().zip(0..).map(|(weight, id)| (id, *weight));
+        let items = weights.iter().zip(0..).map(|(weight, id)| WeightedItem {
+            id_hash: id,
+            weight: *weight,
+        });
         WeightedRoundRobin::new(items.collect(), order, rng)
     }
 
@@ -211,7 +221,12 @@ mod tests {
         let mut current = None;
         let mut counts = [0_u32; 10];
         for _ in 0..10 {
-            let items = (0..10).map(|id| (id, 100)).collect();
+            let items = (0..10)
+                .map(|id| WeightedItem {
+                    id_hash: id,
+                    weight: 100,
+                })
+                .collect();
             let round_robin =
                 WeightedRoundRobin::reuse_or_rebuild(&mut current, items, Order::Even, &mut rng);
             (0..3).for_each(|_| counts[round_robin.next().unwrap()] += 1);

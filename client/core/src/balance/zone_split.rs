@@ -24,6 +24,7 @@ pub struct ZoneSplit {
 
 impl ZoneSplit {
     /// Computes the split for a caller in `local_zone`.
+    ///
     /// `capacities` has an entry for every zone where the group is registered. Each value is the
     /// total capacity that the group has in rotation in that zone.
     pub fn new(local_zone: &str, capacities: &BTreeMap<Arc<str>, u64>) -> Self {

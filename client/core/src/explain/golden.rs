@@ -20,10 +20,15 @@ struct InstanceFixture {
     ejected: bool,
     in_flight: u32,
     has_free_stream: bool,
-    milliseconds: u64,
+    latency_ms: u64,
 }
 
-fn known(id: &str, zone: &str, status: InstanceStatus, state: ConnectionState) -> InstanceFixture {
+fn instance_fixture(
+    id: &str,
+    zone: &str,
+    status: InstanceStatus,
+    state: ConnectionState,
+) -> InstanceFixture {
     let instance = Instance {
         id: id.into(),
         address: format!("{id}.catalog:8080").into(),
@@ -40,22 +45,22 @@ fn known(id: &str, zone: &str, status: InstanceStatus, state: ConnectionState) -
         ejected: false,
         in_flight: 0,
         has_free_stream: true,
-        milliseconds: 0,
+        latency_ms: 0,
     }
 }
 
-fn fixture() -> Vec<(Group, Vec<InstanceFixture>)> {
+fn group_fixtures() -> Vec<(Group, Vec<InstanceFixture>)> {
     let group = |name: &str, state, weight| Group {
         name: name.into(),
         state,
         weight,
         instances: Vec::new(),
     };
-    let good = |id: &str, zone: &str| known(id, zone, Ready, Connected);
+    let good = |id: &str, zone: &str| instance_fixture(id, zone, Ready, Connected);
     let ejected = |id: &str| InstanceFixture {
         ejected: true,
         failures: 7,
-        milliseconds: 350,
+        latency_ms: 350,
         ..good(id, "a")
     };
     let mut large = good("v1-1", "b");
@@ -66,16 +71,16 @@ fn fixture() -> Vec<(Group, Vec<InstanceFixture>)> {
             vec![
                 InstanceFixture {
                     in_flight: 3,
-                    milliseconds: 12,
+                    latency_ms: 12,
                     ..good("v1-0", "a")
                 },
                 large,
                 good("v1-2", ""),
                 ejected("v1-3"),
-                known("v1-4", "a", Suspect, Connected),
-                known("v1-5", "a", Ready, Disconnected),
-                known("v1-6", "a", Draining, Connected),
-                known("v1-7", "a", Starting, Connected),
+                instance_fixture("v1-4", "a", Suspect, Connected),
+                instance_fixture("v1-5", "a", Ready, Disconnected),
+                instance_fixture("v1-6", "a", Draining, Connected),
+                instance_fixture("v1-7", "a", Starting, Connected),
                 InstanceFixture {
                     in_flight: 800,
                     has_free_stream: false,
@@ -90,13 +95,13 @@ fn fixture() -> Vec<(Group, Vec<InstanceFixture>)> {
         (
             group("v3", Active, 600),
             vec![
-                known("v3-0", "a", Suspect, Connected),
-                known("v3-1", "a", Ready, Connecting),
+                instance_fixture("v3-0", "a", Suspect, Connected),
+                instance_fixture("v3-1", "a", Ready, Connecting),
             ],
         ),
         (
             group("v4", Active, 400),
-            vec![known("v4-0", "a", Ready, Disconnected)],
+            vec![instance_fixture("v4-0", "a", Ready, Disconnected)],
         ),
         (group("v5", Dark, 0), vec![good("v5-0", "a")]),
         (group("v6", Dark, 0), Vec::new()),
@@ -104,10 +109,13 @@ fn fixture() -> Vec<(Group, Vec<InstanceFixture>)> {
 }
 
 fn explanation() -> Explanation {
-    let fixture = fixture();
+    let fixtures = group_fixtures();
     let now = Instant::now();
-    let groups = fixture.iter().map(|(group, known)| Group {
-        instances: known.iter().map(|known| known.instance.clone()).collect(),
+    let groups = fixtures.iter().map(|(group, instances)| Group {
+        instances: instances
+            .iter()
+            .map(|fixture| fixture.instance.clone())
+            .collect(),
         ..group.clone()
     });
     let view = View {
@@ -121,24 +129,25 @@ fn explanation() -> Explanation {
     };
     let mut endpoint_set = endpoint_set("a", now);
     endpoint_set.apply_view(Arc::new(view), Some(1), now, |address, _| {
-        let mut known = fixture.iter().flat_map(|(_, known)| known);
-        let known = known
-            .find(|known| known.instance.address == *address)
+        let fixture = fixtures
+            .iter()
+            .flat_map(|(_, instances)| instances)
+            .find(|fixture| fixture.instance.address == *address)
             .unwrap();
-        let connection = FakeConnection::new(address, known.state);
+        let connection = FakeConnection::new(address, fixture.state);
         let stats = connection.stats();
-        (0..known.in_flight).for_each(|_| stats.record_request_start());
-        if !known.has_free_stream {
+        (0..fixture.in_flight).for_each(|_| stats.record_request_start());
+        if !fixture.has_free_stream {
             stats.set_free_streams(0);
         }
-        if known.milliseconds > 0 {
-            let latency = Duration::from_millis(known.milliseconds);
+        if fixture.latency_ms > 0 {
+            let latency = Duration::from_millis(fixture.latency_ms);
             stats.latency().record(now, latency);
         }
-        for _ in 0..known.failures {
+        for _ in 0..fixture.failures {
             stats.outliers.record(Outcome::Failure);
         }
-        if known.ejected {
+        if fixture.ejected {
             stats.outliers.eject();
         }
         connection

@@ -346,6 +346,7 @@ impl GroupLoad {
     }
 
     /// Drains the counters into a report.
+    ///
     /// `in_flight` is left at 0 for `Loads` to fill in. That field totals weighted and rule-routed
     /// requests, and each `GroupLoad` only tracks one kind.
     pub(super) fn take_report(&self, group: &Arc<str>, by_rule: bool, now: Instant) -> GroupReport {
@@ -411,17 +412,21 @@ impl State {
             }
         }
 
-        match request.final_status(outcome) {
-            None if outcome == Outcome::NotSent => None,
-            None if self
-                .hang_detector
-                .record_cancellation(instance, request.started, now) =>
-            {
-                Some(Status::TIMEOUT)
-            }
-            None => Some(Status::CANCELED),
-            status => status,
+        if let Some(status) = request.final_status(outcome) {
+            return Some(status);
         }
+        if outcome == Outcome::NotSent {
+            return None;
+        }
+
+        let is_hung = self
+            .hang_detector
+            .record_cancellation(instance, request.started, now);
+        Some(if is_hung {
+            Status::TIMEOUT
+        } else {
+            Status::CANCELED
+        })
     }
 }
 
@@ -488,16 +493,22 @@ impl InFlightRequest {
                 self.failure_status(outcome)
             }
             Outcome::UploadFailed => Status::CANCELED,
-            // The remaining outcomes mean that the request was never sent or was dropped by the
-            // caller.
-            _ if !has_response => return None,
-            _ if self.status == Status::OK => Status::STREAM_CLOSED,
-            _ => self.status,
+            Outcome::NotSent | Outcome::Canceled | Outcome::Abandoned | Outcome::Superseded => {
+                if !has_response {
+                    return None;
+                }
+                if self.status == Status::OK {
+                    Status::STREAM_CLOSED
+                } else {
+                    self.status
+                }
+            }
         };
         Some(status)
     }
 
     /// Returns the status to report for a failed request.
+    ///
     /// If the recorded status doesn't indicate a failure, the result describes how the request was
     /// interrupted instead, such as `BROKEN` or `RESET`.
     fn failure_status(&self, outcome: Outcome) -> Status {
@@ -518,12 +529,12 @@ impl InFlightRequest {
 
 impl Counts {
     fn add_sample(&mut self, mut sample: ResponseSamples) {
-        for known in &mut self.samples {
+        for entry in &mut self.samples {
             // Samples that differ only in their count are merged. Copying the count first lets `==`
             // compare all other fields.
-            sample.responses = known.responses;
-            if *known == sample {
-                known.responses += 1;
+            sample.responses = entry.responses;
+            if *entry == sample {
+                entry.responses += 1;
                 return;
             }
         }
@@ -541,7 +552,9 @@ impl Counts {
                 self.latency_total += latency;
                 self.latencies.record(latency);
             }
-            _ => self.errors.add(outcome),
+            requests::Outcome::Redirect
+            | requests::Outcome::ClientError
+            | requests::Outcome::Failure => self.errors.add(outcome),
         }
         self.requests += 1;
 

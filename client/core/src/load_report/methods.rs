@@ -10,6 +10,7 @@ use trimtab_proto::requests::{Status, method};
 use trimtab_proto::v1::{MethodRequests, RequestCount};
 
 /// Maximum number of methods tracked by name.
+///
 /// After each report, the busiest methods keep half of these slots. Requests for random paths can
 /// only fill the other half.
 const METHODS_MAX: usize = 64;

@@ -1,4 +1,5 @@
 //! Determines whether a request was delayed by its own body or by the instance.
+//!
 //! A proxy streams request bodies from end users, who can stall or abort an upload at will. If
 //! those requests counted as errors, anyone could get healthy instances ejected and a release
 //! rolled back.
@@ -9,6 +10,13 @@ use std::time::{Duration, Instant};
 /// The shortest body read timeout that we expect a server to use. An error after a shorter stall
 /// isn't blamed on the upload.
 const SERVER_READ_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
+/// A stalled upload is blamed for a delay if stalls took up more than this share of the time.
+const STALL_SHARE_WHILE_STALLED: f64 = 0.5;
+
+/// Once an upload resumes, the request is waiting on the instance, so the upload is only blamed if
+/// earlier stalls took up nearly all of the time.
+const STALL_SHARE_AFTER_RESUMING: f64 = 0.9;
 
 /// The progress of a streamed request body.
 #[derive(Debug, Default)]
@@ -46,12 +54,10 @@ impl Upload {
         let state = self.state();
         let elapsed = now.saturating_duration_since(started);
 
-        // If the body isn't currently stalled, the request is waiting on the instance. In that
-        // case, only blame the upload if earlier stalls took up nearly all of the elapsed time.
         let share = if state.stalled_since.is_some() {
-            0.5
+            STALL_SHARE_WHILE_STALLED
         } else {
-            0.9
+            STALL_SHARE_AFTER_RESUMING
         };
         state.has_failed || state.total_stall(now) > elapsed.mul_f64(share)
     }

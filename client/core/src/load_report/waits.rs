@@ -83,10 +83,11 @@ impl Baseline {
         // Use the shortest long-poll estimate across groups, since real long polls appear in every
         // group. The busiest group alone is unreliable: late in a rollout it is the canary, whose
         // hung requests would look like long polls.
-        let others = groups
+        let long_poll = groups
             .iter()
-            .filter(|group| group.responses >= RESPONSES_MIN);
-        let long_poll = others.fold(busiest.long_poll, |least, group| least.min(group.long_poll));
+            .filter(|group| group.responses >= RESPONSES_MIN)
+            .map(|group| group.long_poll)
+            .fold(busiest.long_poll, Duration::min);
         Some(Baseline {
             long_poll,
             ..busiest
@@ -123,6 +124,7 @@ impl HangDetector {
 
     /// Records a request that was canceled before its response. Returns `true` if the request
     /// counts as hung.
+    ///
     /// Hedging and short timeouts can cancel every request before it looks hung. The wait is
     /// therefore measured across consecutive canceled requests to the same instance.
     pub(super) fn record_cancellation(

@@ -80,32 +80,38 @@ impl Reader {
         match self.format {
             None => {}
             Some(Format::Grpc) => add_field_numbers(&mut features, &self.prefix, is_complete),
-            Some(format) => {
-                let valid = str::from_utf8(&self.prefix)
-                    .map_or_else(|error| error.valid_up_to(), |text| text.len());
-                // Truncation can split a character, which shouldn't count as invalid UTF-8.
-                let invalid_bytes_max = if is_complete {
-                    0
-                } else {
-                    PARTIAL_CHAR_BYTES_MAX
-                };
-                if self.prefix.len() - valid <= invalid_bytes_max {
-                    features.add(UTF_8.to_owned());
-                }
+            Some(Format::OtherText) => add_encoding(&mut features, &self.prefix, is_complete),
+            Some(Format::Json) => {
+                add_encoding(&mut features, &self.prefix, is_complete);
+                add_keys(&mut features, &self.prefix);
 
-                if format == Format::Json {
-                    add_keys(&mut features, &self.prefix);
-                    // GraphQL and JSON:API return errors in a list. Don't count errors as list
-                    // items, or a healthy release that stops returning errors would appear to be
-                    // missing data.
-                    features.has_items = has_items(&self.prefix)
-                        && !features.names.iter().any(|name| name == "field errors");
-                    features.knows_fields = is_complete;
-                }
+                // GraphQL and JSON:API return errors in a list. Don't count errors as list items,
+                // or a healthy release that stops returning errors would appear to be missing data.
+                let has_errors = features.names.iter().any(|name| name == "field errors");
+                features.has_items = has_items(&self.prefix) && !has_errors;
+                features.knows_fields = is_complete;
             }
         }
 
         features
+    }
+}
+
+/// Adds the `utf-8` feature if `body` is valid UTF-8.
+fn add_encoding(features: &mut Features, body: &[u8], is_complete: bool) {
+    let invalid_bytes = match str::from_utf8(body) {
+        Ok(_) => 0,
+        Err(error) => body.len() - error.valid_up_to(),
+    };
+
+    // Truncation can split a character, which shouldn't count as invalid UTF-8.
+    let invalid_bytes_max = if is_complete {
+        0
+    } else {
+        PARTIAL_CHAR_BYTES_MAX
+    };
+    if invalid_bytes <= invalid_bytes_max {
+        features.add(UTF_8.to_owned());
     }
 }
 

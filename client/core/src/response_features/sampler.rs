@@ -16,6 +16,7 @@ const MISSING_MAX: usize = 8;
 const SAMPLES_MIN: u32 = 5;
 
 /// The baseline is frozen after this many control samples.
+///
 /// Otherwise, if the control broke later, its error responses would become the baseline, and a
 /// healthy canary would appear to be missing features.
 const BASELINE_SAMPLES: u32 = 32;
@@ -33,7 +34,10 @@ const RATE_WINDOW: Duration = Duration::from_secs(60);
 
 /// Samples a service's responses for the duration of one rollout.
 #[derive(Debug, Default)]
-pub struct Sampler(BTreeMap<u16, BTreeMap<String, ResponseKind>>);
+pub struct Sampler {
+    /// Keyed by HTTP status, then by method.
+    kinds: BTreeMap<u16, BTreeMap<String, ResponseKind>>,
+}
 
 /// The result of comparing a sample with the baseline.
 #[derive(Debug, Default, Eq, PartialEq)]
@@ -49,21 +53,22 @@ pub struct Comparison {
 /// Sampling state for one `(method, status)` pair.
 #[derive(Debug)]
 struct ResponseKind {
-    /// Recent request count and window start, as `[control, canary]`.
-    requests: [(f64, Instant); 2],
+    control: Release,
+    canary: Release,
     headers: Baseline,
     /// The baseline for body features. It only learns from bodies that could be read, which
     /// excludes compressed ones.
     bodies: Baseline,
     /// The baseline for the fields of list items. It only learns from non-empty lists.
     items: Baseline,
-    /// Empty-list tracking, as `[control, canary]`.
-    lists: [EmptyListTracker; 2],
 }
 
-/// Tracks whether one release has stopped returning list items.
-#[derive(Debug, Default)]
-struct EmptyListTracker {
+/// One release's recent responses of one kind.
+#[derive(Debug)]
+struct Release {
+    /// The number of responses since `window_start`.
+    responses: f64,
+    window_start: Instant,
     /// Whether this release's latest sample had list items. If so, the other release's next empty
     /// list increments that release's `empty_streak` and clears this flag, so each sample counts
     /// only once.
@@ -92,35 +97,24 @@ impl Sampler {
         now: Instant,
         random: f64,
     ) -> bool {
-        let has_capacity = self.0.values().map(BTreeMap::len).sum::<usize>() < KINDS_MAX;
-        let kinds = self.0.entry(status).or_default();
+        let has_capacity = self.kinds.values().map(BTreeMap::len).sum::<usize>() < KINDS_MAX;
+        let kinds = self.kinds.entry(status).or_default();
         if has_capacity && !kinds.contains_key(method) {
-            let new = ResponseKind {
-                requests: [(0.0, now); 2],
-                headers: Baseline::default(),
-                bodies: Baseline::default(),
-                items: Baseline::default(),
-                lists: Default::default(),
-            };
-            kinds.insert(method.to_owned(), new);
+            kinds.insert(method.to_owned(), ResponseKind::new(now));
         }
         let Some(kind) = kinds.get_mut(method) else {
             return false;
         };
 
-        let (requests, since) = &mut kind.requests[usize::from(is_canary)];
-        let mut elapsed = now.saturating_duration_since(*since);
-        // Halving both the count and the window preserves the rate while discounting older
-        // requests.
-        if elapsed >= RATE_WINDOW {
-            elapsed /= 2;
-            *requests /= 2.0;
-            *since += elapsed;
-        }
-        *requests += 1.0;
+        let release = if is_canary {
+            &mut kind.canary
+        } else {
+            &mut kind.control
+        };
+        let window = release.record_response(now);
 
-        // A probability of (seconds + 1) / requests yields about one sample per second.
-        random * *requests < elapsed.as_secs_f64() + 1.0
+        // A probability of (seconds + 1) / responses yields about one sample per second.
+        random * release.responses < window.as_secs_f64() + 1.0
     }
 
     /// Compares a sample with the baseline, or returns `None` if there are too few control samples.
@@ -132,7 +126,7 @@ impl Sampler {
         is_canary: bool,
         features: &Features,
     ) -> Option<Comparison> {
-        let kind = self.0.get_mut(&status)?.get_mut(method)?;
+        let kind = self.kinds.get_mut(&status)?.get_mut(method)?;
         let expects_items = kind.track_lists(is_canary, features);
         let comparison =
             (kind.headers.samples >= SAMPLES_MIN).then(|| kind.compare(features, expects_items));
@@ -144,25 +138,36 @@ impl Sampler {
 }
 
 impl ResponseKind {
+    fn new(now: Instant) -> Self {
+        Self {
+            control: Release::new(now),
+            canary: Release::new(now),
+            headers: Baseline::default(),
+            bodies: Baseline::default(),
+            items: Baseline::default(),
+        }
+    }
+
     /// Records whether a sample has list items. Returns `true` if the sample is expected to contain
     /// the fields of list items.
+    ///
     /// Each caller decides this for itself, since some callers get far more empty lists than
     /// others.
     fn track_lists(&mut self, is_canary: bool, features: &Features) -> bool {
-        let [control, canary] = &mut self.lists;
-        let (own, other) = if is_canary {
-            (canary, control)
+        let (release, other_release) = if is_canary {
+            (&mut self.canary, &mut self.control)
         } else {
-            (control, canary)
+            (&mut self.control, &mut self.canary)
         };
 
-        own.had_items = features.has_items;
+        release.had_items = features.has_items;
         if features.has_items {
-            own.empty_streak = 0;
-        } else if features.knows_fields && std::mem::take(&mut other.had_items) {
-            own.empty_streak += 1;
+            release.empty_streak = 0;
+        } else if features.knows_fields && other_release.had_items {
+            other_release.had_items = false;
+            release.empty_streak += 1;
         }
-        features.has_items || own.empty_streak >= EMPTY_STREAK_MAX
+        features.has_items || release.empty_streak >= EMPTY_STREAK_MAX
     }
 
     fn compare(&self, features: &Features, expects_items: bool) -> Comparison {
@@ -193,6 +198,32 @@ impl ResponseKind {
         if features.has_items && self.bodies.samples < BASELINE_SAMPLES {
             self.items.learn(features, is_body_feature);
         }
+    }
+}
+
+impl Release {
+    fn new(now: Instant) -> Self {
+        Self {
+            responses: 0.0,
+            window_start: now,
+            had_items: false,
+            empty_streak: 0,
+        }
+    }
+
+    /// Counts a response and returns the length of the window.
+    fn record_response(&mut self, now: Instant) -> Duration {
+        let mut window = now.saturating_duration_since(self.window_start);
+        // Halving both the count and the window preserves the rate while discounting older
+        // responses.
+        if window >= RATE_WINDOW {
+            window /= 2;
+            self.responses /= 2.0;
+            self.window_start += window;
+        }
+
+        self.responses += 1.0;
+        window
     }
 }
 
@@ -318,9 +349,9 @@ mod tests {
         }
         let compared = sampler.compare(KIND, true, &features(Vec::new()));
         assert_eq!(compared.unwrap().missing, ["header etag"]);
-        assert_eq!(sampler.0[&200].len(), KINDS_MAX);
+        assert_eq!(sampler.kinds[&200].len(), KINDS_MAX);
         assert_eq!(
-            sampler.0[&200][KIND.0].headers.frequencies.len(),
+            sampler.kinds[&200][KIND.0].headers.frequencies.len(),
             FEATURES_MAX
         );
     }

@@ -1,4 +1,5 @@
 //! Coalesces watch responses that are waiting to be applied.
+//!
 //! Applying a delta takes time proportional to the view's size, so a large service's deltas can
 //! arrive faster than the client applies them. The client catches up by merging each service's
 //! pending deltas.

@@ -25,20 +25,22 @@ pub(super) fn view_from_wire(
 ) -> View {
     let mut groups = BTreeMap::new();
     for (group, instance) in instances {
-        group_entry(&mut groups, group).instances.push(instance);
+        get_or_insert_group(&mut groups, group)
+            .instances
+            .push(instance);
     }
     for group in &message.groups {
         let name = group.name.as_str().into();
-        group_entry(&mut groups, name).state = state_from_wire(group.state());
+        get_or_insert_group(&mut groups, name).state = state_from_wire(group.state());
     }
 
     for rule in &message.route().rules {
-        group_entry(&mut groups, rule.group.as_str().into());
+        get_or_insert_group(&mut groups, rule.group.as_str().into());
     }
     let route = message.route.as_ref();
     for weight in route.iter().flat_map(|route| &route.weights) {
         let name = weight.group.as_str().into();
-        group_entry(&mut groups, name).weight = weight.basis_points.min(WEIGHT_MAX);
+        get_or_insert_group(&mut groups, name).weight = weight.basis_points.min(WEIGHT_MAX);
     }
 
     let order = message.route().bucket_order.iter();
@@ -53,7 +55,7 @@ pub(super) fn view_from_wire(
     }
 }
 
-fn group_entry(groups: &mut BTreeMap<Arc<str>, Group>, name: Arc<str>) -> &mut Group {
+fn get_or_insert_group(groups: &mut BTreeMap<Arc<str>, Group>, name: Arc<str>) -> &mut Group {
     groups.entry(Arc::clone(&name)).or_insert_with(|| Group {
         name,
         state: GroupState::Dark,
@@ -90,7 +92,14 @@ impl From<&wire::RoutePolicy> for Policy {
 
 fn outliers_from_wire(outliers: &wire::OutlierPolicy) -> OutlierPolicy {
     let default = OutlierPolicy::default();
-    let or = |number: u32, default: u32| if number == 0 { default } else { number };
+    let consecutive_failures = match outliers.consecutive_failures {
+        0 => default.consecutive_failures,
+        failures => failures.min(CONSECUTIVE_FAILURES_MAX),
+    };
+    let max_ejected_percent = match outliers.max_ejected_percent {
+        0 => default.max_ejected_percent,
+        percent => percent.min(100),
+    };
     let base_ejection = match duration_from_wire(outliers.base_ejection) {
         Duration::ZERO => default.base_ejection,
         span => span.min(BASE_EJECTION_MAX),
@@ -98,9 +107,8 @@ fn outliers_from_wire(outliers: &wire::OutlierPolicy) -> OutlierPolicy {
 
     OutlierPolicy {
         enabled: !outliers.disabled,
-        consecutive_failures: or(outliers.consecutive_failures, default.consecutive_failures)
-            .min(CONSECUTIVE_FAILURES_MAX),
-        max_ejected_percent: or(outliers.max_ejected_percent, default.max_ejected_percent).min(100),
+        consecutive_failures,
+        max_ejected_percent,
         base_ejection,
     }
 }

@@ -177,14 +177,15 @@ impl WatchProtocol {
 
     /// Returns when [`WatchProtocol::on_timeout`] is next due.
     pub fn next_timeout(&self) -> Option<Duration> {
-        let welcome = (!self.is_established).then_some(OPEN_TIMEOUT);
-        let others = [
+        let welcome_deadline = (!self.is_established).then_some(OPEN_TIMEOUT);
+        let deadlines = [
+            welcome_deadline,
             self.stale_deadline,
             self.max_age_deadline,
             self.keep_views_until,
             self.acks_at,
         ];
-        others.into_iter().chain([welcome]).flatten().min()
+        deadlines.into_iter().flatten().min()
     }
 
     /// Handles any expired timers.
@@ -347,6 +348,7 @@ impl WatchProtocol {
 
     /// Acks the oldest revision that any of the service's balancers is using. Does nothing if that
     /// revision was already acked.
+    ///
     /// If the registry asked for a delay, the ack is scheduled for later instead.
     fn acknowledge(&mut self, watched: &WatchedService) {
         // A revision only has meaning within one cluster. Don't ack until the `Welcome` message has
@@ -385,19 +387,19 @@ impl WatchProtocol {
         subscriptions: &mut Subscriptions,
         welcome: &wire::Welcome,
     ) -> Result<(), DisconnectReason> {
-        let known = subscriptions.cluster();
+        let known_cluster = subscriptions.cluster();
         let cluster = welcome.cluster_id;
 
         // Compare only the cluster IDs, where 0 means unknown and matches anything. A cluster
         // restored from the known cluster's backup still counts as different, because a removed
         // replica could have performed the restore.
-        let is_known = cluster == 0 || known == 0 || known == cluster;
-        if !is_known && !self.accepted.other_cluster {
+        let is_same_cluster = cluster == 0 || known_cluster == 0 || known_cluster == cluster;
+        if !is_same_cluster && !self.accepted.other_cluster {
             return Err(DisconnectReason::ClusterMismatch);
         }
-        if !is_known {
+        if !is_same_cluster {
             tracing::warn!(
-                known = format!("{known:016x}"),
+                known = format!("{known_cluster:016x}"),
                 now = format!("{cluster:016x}"),
                 "previous registry cluster not found; switching to a cluster with a different ID"
             );

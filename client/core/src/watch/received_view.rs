@@ -129,8 +129,8 @@ fn apply_head_delta(head: &mut wire::View, delta: &wire::ViewDelta) {
         route.weights.clone_from(&delta.weights);
         route.bucket_order.clone_from(&delta.bucket_order);
     }
-    if let Some(all) = &delta.rules {
-        route.rules.clone_from(&all.rules);
+    if let Some(rule_list) = &delta.rules {
+        route.rules.clone_from(&rule_list.rules);
     }
     if let Some(policy) = &delta.policy {
         route.policy = Some(*policy);
@@ -150,9 +150,10 @@ fn apply_head_delta(head: &mut wire::View, delta: &wire::ViewDelta) {
         return;
     }
 
-    let kept = std::mem::take(&mut head.groups).into_iter();
-    let mut groups: BTreeMap<String, wire::Group> =
-        kept.map(|group| (group.name.clone(), group)).collect();
+    let old_groups = std::mem::take(&mut head.groups).into_iter();
+    let mut groups: BTreeMap<String, wire::Group> = old_groups
+        .map(|group| (group.name.clone(), group))
+        .collect();
     for name in &delta.removed_groups {
         groups.remove(name);
     }
@@ -166,7 +167,7 @@ fn apply_head_delta(head: &mut wire::View, delta: &wire::ViewDelta) {
 /// Applies a delta's instance changes, returning the new instances and the amount to add to the
 /// digest.
 fn apply_instance_delta(view: &View, delta: &wire::ViewDelta) -> Result<(Instances, u64), Error> {
-    let all = view.groups.iter().flat_map(|group| {
+    let entries = view.groups.iter().flat_map(|group| {
         let instances = group.instances.iter().cloned();
         instances.map(|instance| {
             (
@@ -175,13 +176,13 @@ fn apply_instance_delta(view: &View, delta: &wire::ViewDelta) -> Result<(Instanc
             )
         })
     });
-    let mut instances: Instances = all.collect();
+    let mut instances: Instances = entries.collect();
 
-    let mut digest: u64 = 0;
+    let mut digest_change: u64 = 0;
     let mut remove = |instances: &mut Instances, id: &str| {
         let (group, instance) = instances.remove(id)?;
         let removed = instance_to_wire(&instance, &group);
-        digest = digest.wrapping_sub(digest::instance(&removed));
+        digest_change = digest_change.wrapping_sub(digest::instance(&removed));
         Some(removed)
     };
     for id in &delta.removed_instances {
@@ -206,13 +207,13 @@ fn apply_instance_delta(view: &View, delta: &wire::ViewDelta) -> Result<(Instanc
         remove(&mut instances, &instance.id);
     }
     for instance in changed {
-        digest = digest.wrapping_add(digest::instance(&instance));
+        digest_change = digest_change.wrapping_add(digest::instance(&instance));
         let group = instance.group.as_str().into();
         let instance = instance_from_wire(instance);
         instances.insert(Arc::clone(&instance.id), (group, instance));
     }
 
-    Ok((instances, digest))
+    Ok((instances, digest_change))
 }
 
 #[cfg(test)]

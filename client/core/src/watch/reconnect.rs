@@ -46,9 +46,9 @@ impl Reconnect {
     /// Returns which replicas the next stream may use.
     pub fn accepted(&self, now: Instant) -> AcceptedReplicas {
         let elapsed = now.saturating_duration_since(self.search_started_at.unwrap_or(now));
+        let has_tried_all_others = self.leaderless_count + 1 >= self.endpoint_count;
         AcceptedReplicas {
-            stale: self.leaderless_count + 1 >= self.endpoint_count
-                && elapsed >= min_search_time(self.endpoint_count),
+            stale: has_tried_all_others && elapsed >= min_search_time(self.endpoint_count),
             other_cluster: self.mismatches.can_switch(now),
         }
     }
@@ -71,9 +71,16 @@ impl Reconnect {
             // While we're searching for a replica with a leader, count an unusable replica as
             // leaderless. Neither kind of replica can offer a newer view.
             DisconnectReason::Broken(_) | DisconnectReason::ClusterMismatch if !was_established => {
-                self.leaderless_count + usize::from(self.leaderless_count > 0)
+                match self.leaderless_count {
+                    0 => 0,
+                    count => count + 1,
+                }
             }
-            _ => 0,
+            DisconnectReason::Broken(_)
+            | DisconnectReason::ClusterMismatch
+            | DisconnectReason::Idle
+            | DisconnectReason::GoingAway(_)
+            | DisconnectReason::MaxAge => 0,
         };
         self.search_started_at = match self.leaderless_count {
             0 => None,

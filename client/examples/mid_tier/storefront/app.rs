@@ -55,8 +55,8 @@ async fn item(
     let deadline = Deadline::after(TIMEOUT);
 
     let (units, cents) = tokio::try_join!(
-        units(&mut dependencies.inventory, item_id, deadline).map_err(failed),
-        cents(&dependencies.http, item_id, deadline).map_err(failed),
+        units(&mut dependencies.inventory, item_id, deadline).map_err(report_failure),
+        cents(&dependencies.http, item_id, deadline).map_err(report_failure),
     )?;
     Ok(Json(Item { units, cents }))
 }
@@ -94,7 +94,7 @@ async fn watch_units(
         .inventory
         .watch_units(request)
         .await
-        .map_err(failed)?;
+        .map_err(report_failure)?;
     let lines = updates
         .into_inner()
         .map_ok(|update| format!("{}\n", update.units));
@@ -114,7 +114,8 @@ fn traced<T>(message: T) -> tonic::Request<T> {
     request
 }
 
-fn failed(error: impl Into<Status>) -> StatusCode {
+/// Logs a failed request to a dependency, and returns the status to respond with.
+fn report_failure(error: impl Into<Status>) -> StatusCode {
     let status = error.into();
     tracing::warn!(error = status.message(), "request to a dependency failed");
     match status.code() {

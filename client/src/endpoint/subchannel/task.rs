@@ -18,7 +18,7 @@ use trimtab_client_core::backoff::Backoff;
 use trimtab_client_core::balance::endpoint_stats::ConnectionState;
 
 use super::{NextAttempt, Subchannel};
-use crate::endpoint::context::Protocol;
+use crate::endpoint::context::{ConnectFailure, Protocol};
 use crate::endpoint::error::{CloseReason, ConnectError};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -86,11 +86,11 @@ impl Subchannel {
             let close_reason = self.wait_for_disconnect().await;
             let was_stable = connected_at.elapsed() >= STABLE_AFTER;
             let was_used = self.http2.take_was_used();
-            let without_response = self
+            let connects_without_response = self
                 .connects_without_response
                 .fetch_add(1, Ordering::Relaxed);
-            let was_healthy =
-                was_stable || (was_used && without_response < CONNECTS_WITHOUT_RESPONSE_MAX);
+            let was_healthy = was_stable
+                || (was_used && connects_without_response < CONNECTS_WITHOUT_RESPONSE_MAX);
 
             let state = match close_reason {
                 CloseReason::Closed if was_healthy => ConnectionState::Connecting,
@@ -180,7 +180,10 @@ impl Subchannel {
 
     fn record_failure(&self, state: ConnectionState, error: ConnectError) {
         tracing::debug!(address = %self.address, %state, reason = %error, "instance not connected");
-        *self.context.last_error.lock() = Some((Arc::clone(&self.address), error));
+        *self.context.last_error.lock() = Some(ConnectFailure {
+            address: Arc::clone(&self.address),
+            error,
+        });
         self.set_state(state);
     }
 
@@ -207,7 +210,7 @@ impl Subchannel {
     /// Silence is measured in ticks rather than elapsed time, so pausing this process doesn't make
     /// the server look hung.
     async fn detect_hangs(&self) {
-        let mut idle_seconds = 0;
+        let mut silent_seconds = 0;
         let mut next_probe = PROBE_AFTER_SECONDS;
 
         loop {
@@ -216,14 +219,14 @@ impl Subchannel {
             let has_received = self.received_data.swap(false, Ordering::Relaxed);
             // An idle server has nothing to send, so only start counting silence once a request is
             // in flight.
-            if has_received || (idle_seconds == 0 && !has_requests) {
-                idle_seconds = 0;
+            if has_received || (silent_seconds == 0 && !has_requests) {
+                silent_seconds = 0;
                 next_probe = PROBE_AFTER_SECONDS;
                 continue;
             }
 
-            idle_seconds += 1;
-            if idle_seconds <= next_probe {
+            silent_seconds += 1;
+            if silent_seconds <= next_probe {
                 continue;
             }
 
@@ -235,10 +238,10 @@ impl Subchannel {
             }
 
             if is_hung || !has_requests {
-                idle_seconds = 0;
+                silent_seconds = 0;
                 next_probe = PROBE_AFTER_SECONDS;
             } else {
-                next_probe = idle_seconds + idle_seconds.min(PROBE_INTERVAL_SECONDS_MAX);
+                next_probe = silent_seconds + silent_seconds.min(PROBE_INTERVAL_SECONDS_MAX);
             }
         }
     }

@@ -25,9 +25,15 @@ pub(crate) struct InstanceTls {
     credentials: Option<Credentials>,
     /// The CA file and server name from `BalancerBuilder::tls_ca`. If set, TLS is required and
     /// instances are verified by name instead of by identity.
-    custom_ca: Option<(CaFile, String)>,
+    custom_ca: Option<CustomCa>,
     /// If set, TLS is required and every instance must authenticate with this identity.
     identity: Option<Arc<str>>,
+}
+
+#[derive(Debug)]
+struct CustomCa {
+    file: CaFile,
+    server_name: String,
 }
 
 /// Why the TLS handshake with an instance failed.
@@ -65,17 +71,16 @@ impl InstanceTls {
         match verification {
             None => {}
             Some(PeerVerification::CustomCa { file, server_name }) => {
-                let ca = CaFile::load(file).map_err(Error::invalid)?;
-                tls.custom_ca = Some((ca, server_name.clone()));
+                tls.custom_ca = Some(CustomCa {
+                    file: CaFile::load(file).map_err(Error::invalid)?,
+                    server_name: server_name.clone(),
+                });
             }
             Some(PeerVerification::Identity(identity)) if tls.credentials.is_none() => {
-                return Err(Error::Invalid(
-                    format!(
-                        "cannot verify instances as {identity}, because this client has no \
+                return Err(Error::invalid(format!(
+                    "cannot verify instances as {identity}, because this client has no \
                      certificate; set TRIMTAB_TLS"
-                    )
-                    .into(),
-                ));
+                )));
             }
             Some(PeerVerification::Identity(identity)) => tls.identity = Some(Arc::clone(identity)),
         }
@@ -117,7 +122,7 @@ impl InstanceTls {
     ) -> Result<ClientStream, HandshakeError> {
         let identity = self.identity.as_ref().or(identity);
         let (host, config) = match (&self.custom_ca, identity, &self.credentials) {
-            (Some((file, name)), ..) => (&**name, file.client_config()),
+            (Some(ca), ..) => (ca.server_name.as_str(), ca.file.client_config()),
             (None, Some(identity), Some(credentials)) => {
                 let expected = Expected::Identity((&**identity).into());
                 (host, credentials.current().client_config(expected))
@@ -154,9 +159,9 @@ impl InstanceTls {
 
     fn handshake_error(&self, error: ConnectError) -> HandshakeError {
         match &self.custom_ca {
-            Some((file, _)) => HandshakeError::FailedWithCa {
+            Some(ca) => HandshakeError::FailedWithCa {
                 error,
-                ca: file.path().to_owned(),
+                ca: ca.file.path().to_owned(),
             },
             None => HandshakeError::Failed(error),
         }

@@ -90,21 +90,22 @@ impl RequestWindow<'_> {
         let is_compared =
             |group: &GroupName| fault == Fault::Failure || self.serves_all_paths(group);
         // Groups with no ready instances are covered by a separate alarm.
-        if !is_compared(group) || load.unreachable > 0 && !self.has_ready_instance(group) {
+        let is_down = load.unreachable > 0 && !self.has_ready_instance(group);
+        if !is_compared(group) || is_down {
             return None;
         }
 
         let others = self
             .other_releases(group)
             .filter(|(other, _)| is_compared(other));
-        let (better, lower) = outlier_analysis.significantly_better((group, load), others)?;
+        let (better, better_rate) = outlier_analysis.significantly_better((group, load), others)?;
         let rate = outlier_analysis.rate(group, load);
         let mut message = format!(
             "{group} has {} of {} across {} requests, compared with {} for {better}",
             fault.rate_phrase(),
             rate.percent(),
             rate.requests,
-            lower.percent(),
+            better_rate.percent(),
         );
         if fault == Fault::Failure && load.unreachable > 0 {
             message += &format!("; {} couldn't reach {group}", load.unreachable);
@@ -185,19 +186,21 @@ impl RequestWindow<'_> {
             && success_rate < baseline_success_rate / 2.0
             && (load.successes() as f64) < expected_successes / 2.0
             && current.p_value_above(baseline) < ALPHA;
-        has_collapsed.then(|| {
-            let message = format!(
-                "{group} returned client errors or redirects for {} of {} requests, compared \
+        if !has_collapsed {
+            return None;
+        }
+
+        let message = format!(
+            "{group} returned client errors or redirects for {} of {} requests, compared \
                  with {} for {} before the switch",
-                current.percent(),
-                current.requests,
-                baseline.percent(),
-                before.group,
-            );
-            Finding {
-                suspect: Some(group.clone()),
-                ..Finding::new(Subject::Successes(group.clone()), message)
-            }
+            current.percent(),
+            current.requests,
+            baseline.percent(),
+            before.group,
+        );
+        Some(Finding {
+            suspect: Some(group.clone()),
+            ..Finding::new(Subject::Successes(group.clone()), message)
         })
     }
 
@@ -219,8 +222,8 @@ impl RequestWindow<'_> {
         }
 
         let before = self.before_switch_to(group)?;
-        let other = format!("{} before the switch", before.group);
-        let message = self.describe_slowdown(group, load, &other, &before.load)?;
+        let baseline_name = format!("{} before the switch", before.group);
+        let message = self.describe_slowdown(group, load, &baseline_name, &before.load)?;
         Some(Finding {
             suspect: Some(group.clone()),
             ..finding(message)
@@ -231,14 +234,14 @@ impl RequestWindow<'_> {
         &self,
         group: &GroupName,
         load: &Load,
-        other: &str,
+        baseline_name: &str,
         baseline: &Load,
     ) -> Option<String> {
         if let Some(median) = median_if_much_faster(load, baseline) {
             let slow_median = load.latencies.quantile(0.5)?;
             return Some(format!(
                 "{group} has a median latency of {slow_median:.0?}, compared with {median:.0?} \
-                 for {other}"
+                 for {baseline_name}"
             ));
         }
 
@@ -252,7 +255,7 @@ impl RequestWindow<'_> {
         let estimate = slow_estimate(load, baseline)?;
         Some(format!(
             "{group} is slow or has many open streams: in-flight requests suggest a latency of \
-             {estimate:.1?}, over 10 times that of {other}"
+             {estimate:.1?}, over 10 times that of {baseline_name}"
         ))
     }
 
@@ -270,7 +273,8 @@ impl RequestWindow<'_> {
         };
         let is_unusual = all.fraction() > NORMAL_ERROR_RATE_MAX
             || all.is_significantly_above(self.service.prior_error_rate);
-        if !(is_high(unambiguous) || is_high(all) && is_unusual) {
+        let is_elevated = is_high(unambiguous) || (is_high(all) && is_unusual);
+        if !is_elevated {
             return None;
         }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trimtab_registry::name::GroupName;
+use trimtab_registry::name::{GroupName, InstanceId};
 
 use super::checks::{ERROR_RATE_THRESHOLD, NORMAL_ERROR_RATE_MAX};
 use super::requests::{RequestWindow, ServiceRates, client_faults};
@@ -26,7 +26,10 @@ pub(super) struct Excess {
 impl Excess {
     /// Returns whether the rate is below the threshold, or `false` if either is unknown.
     pub(super) fn is_below(self) -> bool {
-        self.rate.requests > 0 && Some(self.rate.fraction()) < self.threshold
+        self.rate.requests > 0
+            && self
+                .threshold
+                .is_some_and(|threshold| self.rate.fraction() < threshold)
     }
 
     pub(super) fn is_significantly_below(self) -> bool {
@@ -42,7 +45,7 @@ impl Excess {
 impl RequestWindow<'_> {
     pub(super) fn excess(&self, subject: &Subject) -> Excess {
         match subject {
-            Subject::Service => self.failed_requests(),
+            Subject::Service => self.service_excess(),
             Subject::Faults(group, fault) => {
                 let outlier_analysis = self.outlier_analysis(*fault);
                 Excess {
@@ -58,37 +61,39 @@ impl RequestWindow<'_> {
                     .before_switch_to(group)
                     .map(|before| client_faults(&before.load).fraction().midpoint(1.0)),
             },
-            Subject::Latency(group) => self.slow_requests(group),
-            Subject::Instance(group, id, fault) => {
-                let all = fault.rate(&self.load_for(group));
-                let instance = self
-                    .service
-                    .instances
-                    .get(group)
-                    .and_then(|loads| loads.get(id));
-                // Long windows with few faults have no per-instance counts, so fall back to the
-                // group's rate.
-                let Some(instance) = instance else {
-                    return Excess {
-                        rate: all,
-                        threshold: Some(FAULT_ALARM_THRESHOLD.above(0.0)),
-                    };
-                };
-
-                let rate = fault.rate(instance);
-                let others = Rate {
-                    requests: all.requests.saturating_sub(rate.requests),
-                    faults: all.faults.saturating_sub(rate.faults),
-                };
-                Excess {
-                    rate,
-                    threshold: Some(FAULT_ALARM_THRESHOLD.above(others.fraction())),
-                }
-            }
+            Subject::Latency(group) => self.latency_excess(group),
+            Subject::Instance(group, id, fault) => self.instance_excess(group, id, *fault),
         }
     }
 
-    fn failed_requests(&self) -> Excess {
+    fn instance_excess(&self, group: &GroupName, id: &InstanceId, fault: Fault) -> Excess {
+        let group_rate = fault.rate(&self.load_for(group));
+        let instance = self
+            .service
+            .instances
+            .get(group)
+            .and_then(|loads| loads.get(id));
+        // Long windows with few faults have no per-instance counts, so fall back to the
+        // group's rate.
+        let Some(instance) = instance else {
+            return Excess {
+                rate: group_rate,
+                threshold: Some(FAULT_ALARM_THRESHOLD.above(0.0)),
+            };
+        };
+
+        let rate = fault.rate(instance);
+        let peer_rate = Rate {
+            requests: group_rate.requests.saturating_sub(rate.requests),
+            faults: group_rate.faults.saturating_sub(rate.faults),
+        };
+        Excess {
+            rate,
+            threshold: Some(FAULT_ALARM_THRESHOLD.above(peer_rate.fraction())),
+        }
+    }
+
+    fn service_excess(&self) -> Excess {
         let ServiceRates {
             all, unambiguous, ..
         } = self.service_rates();
@@ -101,21 +106,22 @@ impl RequestWindow<'_> {
 
         // Ambiguous errors such as NOT_FOUND may be routine for this service, so derive the
         // threshold from its earlier error rate.
-        let earlier = self.service.prior_error_rate;
-        let unusual = match earlier.requests {
+        let prior_rate = self.service.prior_error_rate;
+        let threshold = match prior_rate.requests {
             0 => NORMAL_ERROR_RATE_MAX,
-            _ => FAULT_ALARM_THRESHOLD.above(earlier.fraction()),
+            _ => FAULT_ALARM_THRESHOLD.above(prior_rate.fraction()),
         };
         Excess {
             rate: all,
-            threshold: Some(unusual.clamp(ERROR_RATE_THRESHOLD, NORMAL_ERROR_RATE_MAX)),
+            threshold: Some(threshold.clamp(ERROR_RATE_THRESHOLD, NORMAL_ERROR_RATE_MAX)),
         }
     }
 
-    fn slow_requests(&self, group: &GroupName) -> Excess {
+    fn latency_excess(&self, group: &GroupName) -> Excess {
         let latencies = self.load_for(group).latencies;
         let limit = self.lowest_median(group).map(|(_, median)| {
-            Duration::from_secs_f64(LATENCY_ALARM_THRESHOLD.above(1e3 * median.as_secs_f64()) / 1e3)
+            let median_ms = 1e3 * median.as_secs_f64();
+            Duration::from_secs_f64(LATENCY_ALARM_THRESHOLD.above(median_ms) / 1e3)
         });
         match limit {
             Some(limit) => Excess {
@@ -164,27 +170,27 @@ impl RequestWindow<'_> {
         excess: Excess,
         when: &str,
     ) -> Finding {
-        let fraction = excess.rate.percent();
+        let percent = excess.rate.percent();
         let requests = excess.rate.requests;
-        let found = match &subject {
+        let summary = match &subject {
             Subject::Service => {
                 format!(
-                    "{fraction} of {requests} requests to {} failed",
+                    "{percent} of {requests} requests to {} failed",
                     self.view.service
                 )
             }
             Subject::Faults(group, fault) | Subject::Instance(group, _, fault) => {
                 format!(
-                    "{group} has {} of {fraction} across {requests} requests",
+                    "{group} has {} of {percent} across {requests} requests",
                     fault.rate_phrase()
                 )
             }
             Subject::Successes(group) => format!(
-                "{group} has {} of {fraction} across {requests} requests",
+                "{group} has {} of {percent} across {requests} requests",
                 Fault::Unsuccessful.rate_phrase()
             ),
             Subject::Latency(group) => {
-                format!("{fraction} of {requests} requests to {group} were slow")
+                format!("{percent} of {requests} requests to {group} were slow")
             }
         };
         let threshold = 100.0 * excess.threshold.unwrap_or_default();
@@ -208,7 +214,7 @@ impl RequestWindow<'_> {
         };
 
         Finding {
-            message: format!("{found}{when}"),
+            message: format!("{summary}{when}"),
             details: vec![format!(
                 "The rate isn't significantly below {threshold:.1}% yet"
             )],

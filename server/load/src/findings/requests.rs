@@ -59,7 +59,7 @@ impl Scope {
         let in_use = view.groups.iter().filter(|(group, state)| {
             let by_name = recent.routed_by_name.get(&Some(group.clone()));
             let has_direct_requests = by_name.is_some_and(|load| load.requests > 0);
-            is_in_route(view, group) || has_direct_requests && *state != GroupState::RolledBack
+            is_in_route(view, group) || (has_direct_requests && *state != GroupState::RolledBack)
         });
         Self {
             evaluated: in_use.map(|(group, _)| group.clone()).collect(),

@@ -54,6 +54,13 @@ pub struct Parser {
     invalid_values: BTreeMap<SumKey, u32>,
 }
 
+/// Which half of a [`RequestSeries`] a line belongs to.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum SeriesKind {
+    RequestCount,
+    LatencySum,
+}
+
 impl Parser {
     /// Creates a parser that ignores requests to `probes`, the instance's health and metrics paths.
     pub fn new(probes: Vec<String>, counters: Vec<Selector>) -> Parser {
@@ -96,16 +103,16 @@ impl Parser {
         let line = mem::take(&mut self.line);
         self.read_line(&line);
 
-        let rows = self.served.into_values().filter(|row| row.served.is_some());
+        let scrapes = self
+            .served
+            .into_values()
+            .filter(|scrape| scrape.served.is_some());
         let (grpc, http): (Vec<_>, _) =
-            rows.partition(|row| row.served.is_some_and(RequestSeries::is_grpc));
-        // For each protocol, pick the first series with traffic, or the first series if none has
-        // any. This works because `false < true` and `min_by_key` returns the first minimum.
-        let selected = [http, grpc].map(|rows| {
-            rows.into_iter()
-                .min_by_key(|row| row.requests.requests() == 0)
-        });
-        let served = selected.into_iter().flatten().reduce(Scrape::join);
+            scrapes.partition(|scrape| scrape.served.is_some_and(RequestSeries::is_grpc));
+        let served = [http, grpc]
+            .into_iter()
+            .filter_map(select_preferred)
+            .reduce(Scrape::join);
         if served.is_none() && self.metrics.is_empty() {
             return Err(ScrapeError::NoMetrics);
         }
@@ -127,26 +134,22 @@ impl Parser {
         let line = String::from_utf8_lossy(line);
         let (name, rest) = split_name(line.trim_ascii_start());
 
-        // Parse labels and values lazily, since few lines have a recognized name.
-        let sample = || {
-            let (labels, after) = Labels::parse(rest)?;
-            let value = after.split_ascii_whitespace().next();
-            let value = value
-                .and_then(|value| value.parse().ok())
-                .filter(|value| (0.0..=VALUE_MAX).contains(value));
-            (rest.len() - after.len() <= LABELS_BYTES_MAX).then_some((labels, value))
-        };
-
-        for (index, row) in REQUEST_SERIES.iter().enumerate() {
-            if [row.count, row.sum].contains(&name)
-                && let Some((labels, value)) = sample()
-            {
-                self.add_served(index, name == row.count, &labels, value);
+        // Match the name before parsing the rest, since few lines have a recognized name.
+        for (index, series) in REQUEST_SERIES.iter().enumerate() {
+            let kind = if name == series.count {
+                SeriesKind::RequestCount
+            } else if name == series.sum {
+                SeriesKind::LatencySum
+            } else {
+                continue;
+            };
+            if let Some((labels, value)) = parse_sample(rest) {
+                self.add_served(index, kind, &labels, value);
             }
         }
 
         if let Some(series) = METRICS.iter().find(|series| series.name == name)
-            && let Some((labels, value)) = sample()
+            && let Some((labels, value)) = parse_sample(rest)
         {
             let value = value.map(|value| value * series.factor);
             self.add_metric(series.metric, series.name, &labels, value);
@@ -154,7 +157,7 @@ impl Parser {
 
         for index in 0..self.counters.len() {
             if self.counters[index].name == name
-                && let Some((labels, value)) = sample()
+                && let Some((labels, value)) = parse_sample(rest)
             {
                 // Add 0 if the labels don't match, to record that the counter exists.
                 let matches = self.counters[index].matches(&labels);
@@ -204,15 +207,17 @@ impl Parser {
     fn add_served(
         &mut self,
         index: usize,
-        is_count: bool,
+        kind: SeriesKind,
         labels: &Labels<'_>,
         value: Option<f64>,
     ) {
         let series = &REQUEST_SERIES[index];
         let scrape = self.served.entry(index).or_default();
-        let known_status = parse_status(labels);
+        let is_count = kind == SeriesKind::RequestCount;
+
+        let recognized_status = parse_status(labels);
         let has_label = |names: &[&str]| labels.first(names).is_some();
-        let status = match known_status {
+        let status = match recognized_status {
             Some(status) => status,
             None if has_label(STATUS) || has_label(&["error_type"]) => Status::ERROR,
             // Skip series without a status label, because all of their requests would look
@@ -224,7 +229,7 @@ impl Parser {
 
         // Only use a series once it has shown a recognized status. A label such as `code` could
         // mean something other than the response status.
-        if known_status.is_some() && is_count && value.is_some() {
+        if recognized_status.is_some() && is_count && value.is_some() {
             scrape.served.get_or_insert(series);
         }
         scrape.has_mixed_latency = !series.has_latency_by_status();
@@ -276,12 +281,36 @@ impl Parser {
     }
 }
 
+/// Picks the first of a protocol's series that has traffic, or the first one if none has any.
+fn select_preferred(scrapes: Vec<Scrape>) -> Option<Scrape> {
+    let index = scrapes
+        .iter()
+        .position(|scrape| scrape.requests.requests() > 0);
+    scrapes.into_iter().nth(index.unwrap_or(0))
+}
+
+/// Parses the labels and value that follow a series name. The value is `None` if it's invalid.
+fn parse_sample(text: &str) -> Option<(Labels<'_>, Option<f64>)> {
+    let (labels, rest) = Labels::parse(text)?;
+    if text.len() - rest.len() > LABELS_BYTES_MAX {
+        return None;
+    }
+
+    let value = rest
+        .split_ascii_whitespace()
+        .next()
+        .and_then(|word| word.parse::<f64>().ok())
+        .filter(|value| (0.0..=VALUE_MAX).contains(value));
+    Some((labels, value))
+}
+
 fn parse_status(labels: &Labels<'_>) -> Option<Status> {
     let label = labels.first(STATUS)?;
-    let number = labels.first(GRPC_METHOD).and(label.parse().ok());
-    number
-        .map(Status::grpc)
-        .or_else(|| Status::from_label(label))
+    let is_grpc = labels.first(GRPC_METHOD).is_some();
+    match label.parse() {
+        Ok(code) if is_grpc => Some(Status::grpc(code)),
+        _ => Status::from_label(label),
+    }
 }
 
 /// Returns the method name for a series, or `None` if it describes probes.

@@ -34,9 +34,10 @@ pub(super) fn is_probe(route: &str, probe_paths: &[String]) -> bool {
     let matches = |route: &str| {
         PATHS.contains(&route)
             || PREFIXES.iter().any(|prefix| route.starts_with(prefix))
-            || route != "/" && probe_paths.iter().any(|path| path == route)
+            || (route != "/" && probe_paths.iter().any(|path| path == route))
     };
-    matches(route) || !route.starts_with('/') && matches(&guess_path(route))
+    let is_handler_name = !route.starts_with('/');
+    matches(route) || (is_handler_name && matches(&guess_path(route)))
 }
 
 /// Guesses the path for a handler name such as `shop.views.health` or `HealthHandler`, which some
@@ -62,18 +63,16 @@ pub fn may_be_mostly_probes(requests: &Table, seconds: f64) -> bool {
 /// statistically significant.
 pub fn non_probe_requests(requests: &Table, seconds: f64) -> f64 {
     let unattributed = unattributed_requests(requests);
-    let both = [
-        (unattributed, UNATTRIBUTED_PER_SECOND),
-        (
-            requests.requests() as f64 - unattributed,
-            ATTRIBUTED_PER_SECOND,
-        ),
+    let attributed = requests.requests() as f64 - unattributed;
+
+    let counts_and_probes = [
+        (unattributed, UNATTRIBUTED_PER_SECOND * seconds),
+        (attributed, ATTRIBUTED_PER_SECOND * seconds),
     ];
-    let significant = both
+    counts_and_probes
         .into_iter()
-        .filter(|(requests, rate)| significantly_exceeds(*requests, rate * seconds));
-    significant
-        .map(|(requests, rate)| requests - rate * seconds)
+        .filter(|(count, probes)| significantly_exceeds(*count, *probes))
+        .map(|(count, probes)| count - probes)
         .sum()
 }
 

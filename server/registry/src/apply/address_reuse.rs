@@ -1,12 +1,13 @@
 //! Removes instances that have been displaced from their addresses.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::model::event::{Event, InstanceChangeKind};
 use crate::model::instance::LeaseKey;
 use crate::model::name::{InstanceId, ServiceName};
 use crate::model::revision::Position;
 use crate::model::state::Registry;
 use crate::model::timestamp::Timestamp;
-use std::collections::{BTreeMap, BTreeSet};
 
 impl Registry {
     /// Removes instances whose address now belongs to another process.

@@ -43,27 +43,28 @@ impl Registry {
 
         // There is nothing to do if the namespace is already allowed or denied as requested.
         let is_allowed = self.allowed_in(service).contains(from);
-        if is_allowed != *deny {
+        let should_allow = !deny;
+        if is_allowed == should_allow {
             return Ok(unchanged());
         }
 
-        if !deny {
-            self.update_allowlist(service, from, *deny)?;
+        if should_allow {
+            self.allow_as_operator(service, from)?;
             let description = format!("allow {from} in service {service}");
             return Ok(self.commit_source_change(at, description, change, Vec::new()));
         }
 
         let should_remove =
             |instance: &Instance| instance.origin().is_some_and(|origin| origin.from == *from);
-        let description = format!("the instances from {from}");
+        let instances_label = format!("the instances from {from}");
         let removals = plan_removals(
             self.service(service).into_iter(),
-            &description,
+            &instances_label,
             change,
             should_remove,
         )?;
 
-        self.update_allowlist(service, from, *deny)?;
+        self.deny_as_operator(service, from);
         let description = format!("deny {from} in service {service}");
         Ok(self.commit_source_change(at, description, change, removals))
     }
@@ -106,24 +107,23 @@ impl Registry {
                         .is_none_or(|only| origin.from.namespace == *only)
             })
         };
-        let description = format!("the instances from source {}", source_label(request));
+        let instances_label = format!("the instances from source {}", source_label(request));
+        let description = format!("remove {instances_label}");
 
         // If this request was delayed, the source may have come back in the meantime. Reject the
         // request if it would remove instances that were registered after it started.
-        let mut instances = self
-            .services_for_source(source)
-            .flat_map(Service::instances);
-        if let Some(started) = change.started
-            && instances.any(|instance| should_remove(instance) && instance.lease > started)
-        {
-            let description = format!("remove {description}");
+        let is_overtaken = change.started.is_some_and(|started| {
+            self.services_for_source(source)
+                .flat_map(Service::instances)
+                .any(|instance| should_remove(instance) && instance.lease > started)
+        });
+        if is_overtaken {
             return Err(Rejection::Overtaken { description });
         }
-        drop(instances);
 
         let removals = plan_removals(
             self.services_for_source(source),
-            &description,
+            &instances_label,
             change,
             should_remove,
         )?;
@@ -131,7 +131,7 @@ impl Registry {
             return Ok(unchanged());
         }
 
-        Ok(self.commit_source_change(at, format!("remove {description}"), change, removals))
+        Ok(self.commit_source_change(at, description, change, removals))
     }
 
     /// Records the change in the cluster history and applies `removals`.
@@ -166,14 +166,14 @@ impl Registry {
 /// Selects the instances to remove. Unless forced, each service must keep a ready instance.
 fn plan_removals<'a>(
     services: impl Iterator<Item = &'a Service>,
-    description: &str,
+    instances_label: &str,
     change: &Change,
     should_remove: impl Fn(&Instance) -> bool,
 ) -> Result<Removals, Rejection> {
     let mut removals = Vec::new();
     for service in services {
         if !change.force {
-            service.check_ready_without(description, &should_remove)?;
+            service.check_ready_without(instances_label, &should_remove)?;
         }
 
         let leaving = service

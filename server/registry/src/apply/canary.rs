@@ -45,14 +45,14 @@ impl Registry {
         shift::check_groups(service, &request.target, change.retry)?;
         service.check_not_replaced(group, change)?;
 
-        let others = self.other_canaries(service, current, group);
-        let Some(other) = others.first() else {
+        let other_canaries = self.other_canaries(service, current, group);
+        let Some(other_canary) = other_canaries.first() else {
             return shift::plan(service, current, request, change);
         };
         if !replace {
             let rejection = DeployRejection::OtherCanary {
                 service: service.name().clone(),
-                canary: other.clone(),
+                canary: other_canary.clone(),
             };
             return Err(rejection.into());
         }
@@ -64,7 +64,7 @@ impl Registry {
         if bake.is_some_and(|bake| bake.has_shipped) {
             return shift::plan(service, current, request, change);
         }
-        plan_replacement(service, current, request, change, others)
+        plan_replacement(service, current, request, change, other_canaries)
     }
 
     /// Returns an explanation if the canary request should leave the weights unchanged.
@@ -151,7 +151,7 @@ fn plan_replacement(
         &request.target,
         &tallies,
     )?;
-    let mut planned = shift::plan_weights(service, current, request, change, (weights, kind))?;
+    let mut planned = shift::plan_weights(service, current, request, change, weights, kind)?;
 
     if let Some(new) = &mut planned.new {
         new.route = Arc::new(new.route.filter_rules(should_keep));

@@ -11,38 +11,52 @@ use crate::model::instance::Instance;
 use crate::model::limits::DRAINS_MAX;
 use crate::model::name::{InstanceId, ServiceName};
 use crate::model::notice::Verb;
+use crate::model::outcome::Effect;
 use crate::model::rejection::Rejection;
 use crate::model::service::Service;
 use crate::model::state::Registry;
 use crate::model::text::Reason;
 use crate::model::timestamp::Timestamp;
 
+/// How long a drain lasts, unless an operator ends it first.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum DrainLifetime {
+    Indefinite,
+    Timed(Duration),
+    /// Until this process exits. See [`Adjustment::DrainProcess`].
+    Process(i64),
+}
+
 impl Service {
-    /// Drains an instance for `duration`, or indefinitely if it's `None`.
+    /// Drains an instance.
     ///
-    /// Returns `false` if the instance isn't registered or already has the same indefinite drain.
+    /// Has no effect if the instance isn't registered or already has the same untimed drain.
     ///
     /// # Errors
     ///
     /// Fails if the service is at its drain limit and no drain can be evicted.
-    pub(crate) fn drain(
+    pub(super) fn drain(
         &mut self,
         id: &InstanceId,
-        duration: Option<Duration>,
-        process: Option<i64>,
+        lifetime: DrainLifetime,
         change: &Change,
-    ) -> Result<bool, Rejection> {
+    ) -> Result<Effect, Rejection> {
         let Some(group) = self.instance(id).map(|instance| instance.group().clone()) else {
-            return Ok(false);
+            return Ok(Effect::Unchanged);
+        };
+        let (until, process) = match lifetime {
+            DrainLifetime::Indefinite => (None, None),
+            DrainLifetime::Timed(duration) => (Some(change.at.saturating_add(duration)), None),
+            DrainLifetime::Process(process) => (None, Some(process)),
         };
 
-        let before = self.drains.get(id);
+        let current_drain = self.drains.get(id);
         let is_same = |drain: &Drain| drain.until.is_none() && drain.process == process;
-        if duration.is_none() && before.is_some_and(is_same) {
-            return Ok(false);
+        if until.is_none() && current_drain.is_some_and(is_same) {
+            return Ok(Effect::Unchanged);
         }
 
-        if before.is_none() && self.drains.len() >= DRAINS_MAX {
+        if current_drain.is_none() && self.drains.len() >= DRAINS_MAX {
             self.evict_drain()?;
         }
 
@@ -51,11 +65,11 @@ impl Service {
             at: change.at,
             author: change.author.clone(),
             reason: change.reason.clone(),
-            until: duration.map(|duration| change.at.saturating_add(duration)),
+            until,
             process,
         };
         self.drains.insert(id.clone(), drain);
-        Ok(true)
+        Ok(Effect::Changed)
     }
 
     /// Evicts the oldest drain whose instance is no longer registered.

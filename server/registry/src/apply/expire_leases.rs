@@ -52,7 +52,7 @@ impl Registry {
     fn suspect(&mut self, at: Position, request: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
         let since = at.revision();
         let mut suspected = 0;
-        let mut reused = Vec::new();
+        let mut displaced_leases = Vec::new();
         for key in &request.suspect {
             let is_trusted = self
                 .leased_instance(key)
@@ -67,17 +67,16 @@ impl Registry {
             };
             self.record_restart(&key.service, &key.instance, exit);
 
-            if self.set_suspect(at, request.at, key, events, true) {
-                if self.has_lost_address(key) {
-                    reused.push(key.clone());
-                }
-                let key = key.clone();
-                events.push(Event::LeaseSuspected { key, since });
-                suspected += 1;
+            self.set_suspect_since(at, request.at, key, Some(since), events);
+            if self.has_lost_address(key) {
+                displaced_leases.push(key.clone());
             }
+            let key = key.clone();
+            events.push(Event::LeaseSuspected { key, since });
+            suspected += 1;
         }
 
-        events.extend(self.remove_displaced(at, request.at, &reused));
+        events.extend(self.remove_displaced(at, request.at, &displaced_leases));
         suspected
     }
 
@@ -88,7 +87,8 @@ impl Registry {
             let is_suspect = self
                 .leased_instance(key)
                 .is_some_and(|instance| instance.suspect_since().is_some());
-            if is_suspect && self.set_suspect(at, request.at, key, events, false) {
+            if is_suspect {
+                self.set_suspect_since(at, request.at, key, None, events);
                 self.retract_restart(&key.service, &key.instance);
                 events.push(Event::LeaseRevived { key: key.clone() });
                 revived += 1;
@@ -122,42 +122,41 @@ impl Registry {
         expired
     }
 
-    /// Sets or clears an instance's SUSPECT status. Returns `false` if the service doesn't exist.
-    fn set_suspect(
+    /// Marks an instance SUSPECT as of `since`, or clears that status if `since` is `None`.
+    fn set_suspect_since(
         &mut self,
         at: Position,
         time: Timestamp,
         key: &LeaseKey,
+        since: Option<Revision>,
         events: &mut Vec<Event>,
-        suspect: bool,
-    ) -> bool {
+    ) {
         let Some(service) = self.service_mut(&key.service) else {
-            return false;
+            return;
         };
 
         events.extend(service.edit_instance(&key.instance, |instance| {
-            instance.suspect_since = if suspect { at.revision() } else { Revision(0) };
+            instance.suspect_since = since.unwrap_or_default();
             instance.record_status(time, None);
         }));
         service.revision = at.revision();
         events.extend(service.change_event());
-        true
     }
 }
 
 /// Deduplicates [`Event::ServiceChanged`], so that a command publishes one view per service.
 pub(crate) fn dedup_service_events(events: Vec<Event>) -> Vec<Event> {
-    let mut changed = BTreeSet::new();
-    let mut kept = Vec::with_capacity(events.len());
+    let mut changed_services = BTreeSet::new();
+    let mut unique_events = Vec::with_capacity(events.len());
     for event in events {
         match event {
             Event::ServiceChanged(service) => {
-                changed.insert(service);
+                changed_services.insert(service);
             }
-            other => kept.push(other),
+            other => unique_events.push(other),
         }
     }
 
-    kept.extend(changed.into_iter().map(Event::ServiceChanged));
-    kept
+    unique_events.extend(changed_services.into_iter().map(Event::ServiceChanged));
+    unique_events
 }

@@ -3,27 +3,26 @@
 use crate::model::command::{Forget, SERVICES_PER_CHANGE_MAX};
 use crate::model::event::Event;
 use crate::model::name::ServiceName;
-use crate::model::outcome::Outcome;
-use crate::model::outcome::Output;
+use crate::model::outcome::{Outcome, Output};
 use crate::model::rejection::Rejection;
 use crate::model::revision::Position;
 use crate::model::state::Registry;
 use crate::model::validation_error::Invalid;
 
 impl Registry {
-    /// Deletes the services atomically. Unknown services are skipped, which makes retries safe.
-    pub(crate) fn forget(&mut self, at: Position, request: &Forget) -> Result<Output, Rejection> {
+    /// Checks that the services have no instances, and haven't changed since the request started.
+    fn check_forget(&self, request: &Forget) -> Result<(), Rejection> {
         let count = request.services.len();
         if !(1..=SERVICES_PER_CHANGE_MAX).contains(&count) {
             return Err(Invalid::new("services", count, "must list 1 to 64 services").into());
         }
 
         let started = request.change.started;
-        let known = request
+        let services = request
             .services
             .iter()
             .filter_map(|name| self.service(name));
-        for service in known {
+        for service in services {
             let instances = service.instances().len();
             // Reject even an empty service if it changed after the request started. Instances may
             // have come and gone since the operator decided to forget the service.
@@ -48,18 +47,25 @@ impl Registry {
                 return Err(Rejection::ConcurrentUse(service.clone()));
             }
         }
+        Ok(())
+    }
 
+    /// Deletes the services atomically. Unknown services are skipped, which makes retries safe.
+    pub(crate) fn forget(&mut self, at: Position, request: &Forget) -> Result<Output, Rejection> {
+        self.check_forget(request)?;
+
+        let count = request.services.len();
         let mut forgotten = Vec::with_capacity(count);
         let mut events = Vec::with_capacity(count);
         for name in &request.services {
-            let mut was_known = self.delete_allowlist(name);
+            let mut existed = self.delete_allowlist(name);
             if let Some(service) = self.service_mut(name) {
                 service.end(at.revision());
                 self.remove_if_ended(name);
-                was_known = true;
+                existed = true;
                 events.push(Event::ServiceEnded(name.clone(), at.revision()));
             }
-            if was_known {
+            if existed {
                 forgotten.push(name.clone());
             }
         }

@@ -1,5 +1,6 @@
 //! Applies operator drains and capacity overrides to instances.
 
+use crate::apply::drains::DrainLifetime;
 use crate::apply::routing::check_expected_revision;
 use crate::model::command::{AdjustInstance, Adjustment};
 use crate::model::event::Event;
@@ -7,8 +8,7 @@ use crate::model::history::ChangeKind;
 use crate::model::instance::Instance;
 use crate::model::name::GroupName;
 use crate::model::notice::{NextStep, Notice, Verb};
-use crate::model::outcome::Outcome;
-use crate::model::outcome::Output;
+use crate::model::outcome::{Effect, Outcome, Output};
 use crate::model::rejection::{Missing, Rejection, percent};
 use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::{Position, Revision};
@@ -89,21 +89,22 @@ impl Service {
         let id = &request.instance;
         let mut description = id.to_string();
         let (kind, is_changed) = match request.adjustment {
-            Adjustment::Drain(duration) => (
-                ChangeKind::Drain,
-                self.drain(id, duration, None, &request.change)?,
-            ),
-            Adjustment::DrainProcess(process) => (
-                ChangeKind::Drain,
-                self.drain(id, None, Some(process), &request.change)?,
-            ),
+            Adjustment::Drain(duration) => {
+                let lifetime = duration.map_or(DrainLifetime::Indefinite, DrainLifetime::Timed);
+                let effect = self.drain(id, lifetime, &request.change)?;
+                (ChangeKind::Drain, effect == Effect::Changed)
+            }
+            Adjustment::DrainProcess(process) => {
+                let effect = self.drain(id, DrainLifetime::Process(process), &request.change)?;
+                (ChangeKind::Drain, effect == Effect::Changed)
+            }
             Adjustment::Undrain => (ChangeKind::Undrain, self.drains.remove(id).is_some()),
             Adjustment::Capacity(capacity) => {
                 let declared = self
                     .instance(id)
                     .map(|instance| instance.declared_capacity());
-                let new = capacity.or(declared).unwrap_or_default().get();
-                description = format!("{id}: {new}");
+                let new_capacity = capacity.or(declared).unwrap_or_default().get();
+                description = format!("{id}: {new_capacity}");
 
                 let is_changed = self
                     .instance(id)
@@ -116,7 +117,7 @@ impl Service {
         }
 
         let is_drained = self.drains.contains_key(id);
-        let leaving = self.edit_instance(id, |instance| {
+        let lease_event = self.edit_instance(id, |instance| {
             instance.force_drained = is_drained;
             if let Adjustment::Capacity(capacity) = request.adjustment {
                 instance.capacity_override = capacity;
@@ -125,7 +126,7 @@ impl Service {
 
         self.revision = at;
         self.record_change(at, kind, description, &request.change);
-        Ok(leaving.into_iter().chain(self.change_event()).collect())
+        Ok(lease_event.into_iter().chain(self.change_event()).collect())
     }
 }
 

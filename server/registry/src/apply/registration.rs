@@ -11,7 +11,9 @@ use crate::model::command::{Change, Deregister, Register, SetStatus};
 use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
 use crate::model::history::ChangeKind;
 use crate::model::instance::shared_attributes::{Attributes, SharedAttributes};
-use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, LeaseKey, NotReady};
+use crate::model::instance::{
+    BatchInstance, DeclaredStatus, Instance, LeaseKey, NotReady, Process,
+};
 use crate::model::limits::{INSTANCES_PER_ADDRESS_MAX, SERVICES_MAX};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
 use crate::model::notice::Verb;
@@ -67,7 +69,10 @@ impl Registry {
         let mut events = Vec::with_capacity(others.len() + 4);
         let mut instances = Vec::with_capacity(others.len() + 1);
         let first = BatchInstance::from(request.instance.clone());
-        let process = (request.instance.process_id, request.instance.first_lease);
+        let process = Process {
+            id: request.instance.process_id,
+            first_lease: request.instance.first_lease,
+        };
         for member in iter::once(first).chain(others.iter().cloned()) {
             let instance = Instance::new(member, process, attributes.clone(), at.revision());
             let added = insert_instance(service, addresses, instance, request.at, &mut events);
@@ -76,7 +81,7 @@ impl Registry {
 
         reconcile_route(service, at.revision(), request, &instances);
         service.revision = at.revision();
-        let changed = service.change_event();
+        let view_event = service.change_event();
 
         let (suspect, trusted) =
             self.claim_addresses(&request.service, &instances, shared_addresses);
@@ -88,7 +93,7 @@ impl Registry {
             kind: InstanceChangeKind::Registered,
             instances,
         })));
-        events.extend(changed);
+        events.extend(view_event);
         events.extend(trusted.into_iter().map(|key| Event::AddressReused { key }));
 
         // Displaced instances that are already SUSPECT are removed immediately. That can emit a
@@ -124,9 +129,9 @@ impl Registry {
 
             *count += 1;
             if *count <= CLAIMS_PER_ADDRESS_MAX {
-                let (suspect, trusted) = self.leases_displaced_by(service, instance);
-                all_suspect.extend(suspect);
-                all_trusted.extend(trusted);
+                let leases = self.leases_displaced_by(service, instance);
+                all_suspect.extend(leases.suspect);
+                all_trusted.extend(leases.trusted);
             }
         }
         (all_suspect, all_trusted)
@@ -389,20 +394,20 @@ fn reconcile_route(
     request: &Register,
     instances: &[Arc<Instance>],
 ) {
-    let known = request.known_route.as_deref();
-    let older_guess = known.and_then(|known| service.older_guess(known));
+    let report = request.known_route.as_deref();
+    let older_guess = report.and_then(|report| service.older_guess(report));
 
-    match older_guess.as_ref().or(known) {
-        Some(known) if should_recover(service, request.at, known) => {
+    match older_guess.as_ref().or(report) {
+        Some(report) if should_recover(service, request.at, report) => {
             let reporter = &request.instance.registered_by;
-            recover(service, at, request.at, known, reporter);
+            recover(service, at, request.at, report, reporter);
         }
         _ if service.route.is_none() => {
             for instance in instances {
                 create_route(service, at, instance.id(), request.at);
             }
         }
-        Some(known) => service.record_report(known),
+        Some(report) => service.record_report(report),
         None => {}
     }
 }
@@ -415,17 +420,17 @@ fn insert_instance(
     time: Timestamp,
     events: &mut Vec<Event>,
 ) -> Arc<Instance> {
-    let before = service.remove_instance(&instance.id, time);
-    if let Some(before) = &before {
-        addresses.remove(&service.name, before);
-        let key = before.lease_key(&service.name);
+    let old_instance = service.remove_instance(&instance.id, time);
+    if let Some(old_instance) = &old_instance {
+        addresses.remove(&service.name, old_instance);
+        let key = old_instance.lease_key(&service.name);
         events.push(Event::LeaseEnded { key });
 
         // Re-registering in the same group preserves the capacity override and the not-ready
         // timestamp.
-        if before.group() == instance.group() {
-            instance.capacity_override = before.capacity_override;
-            instance.not_ready = before.not_ready.as_ref().map(|old| {
+        if old_instance.group() == instance.group() {
+            instance.capacity_override = old_instance.capacity_override;
+            instance.not_ready = old_instance.not_ready.as_ref().map(|old| {
                 Box::new(NotReady {
                     since: old.since,
                     reason: Reason::default(),
@@ -447,8 +452,8 @@ fn insert_instance(
     let instance = Arc::new(instance);
     service.insert(Arc::clone(&instance));
 
-    if let Some(before) = before {
-        service.remove_group_if_unused(before.group());
+    if let Some(old_instance) = old_instance {
+        service.remove_group_if_unused(old_instance.group());
     }
     instance
 }
@@ -466,10 +471,10 @@ pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId,
         return;
     };
 
-    let group = service.group(instance.group());
-    if instance.declared_status != DeclaredStatus::Ready
-        || group.is_none_or(|group| group.retiring || group.name.is_remote())
-    {
+    let can_have_weight = service
+        .group(instance.group())
+        .is_some_and(|group| !group.retiring && !group.name.is_remote());
+    if instance.declared_status != DeclaredStatus::Ready || !can_have_weight {
         return;
     }
 

@@ -34,11 +34,14 @@ use crate::model::timestamp::Timestamp;
 /// short, because instances re-register as soon as they reach the new cluster.
 const RECOVERY_WINDOW: Duration = Duration::from_secs(600);
 
+/// The cluster ID of a route that was guessed or restored from a snapshot.
+const NO_CLUSTER: u64 = 0;
+
 /// Returns whether to adopt a route that was reported at `time`.
 ///
 /// The report is adopted if the service has no route. It also replaces an initial route that is
 /// newer than the reported route, or a route recovered from an older revision of the same cluster.
-pub(crate) fn should_recover(service: &Service, time: Timestamp, known: &KnownRoute) -> bool {
+pub(crate) fn should_recover(service: &Service, time: Timestamp, report: &KnownRoute) -> bool {
     let only_change = match service.history.len() {
         1 => service.history.back(),
         _ => None,
@@ -55,30 +58,30 @@ pub(crate) fn should_recover(service: &Service, time: Timestamp, known: &KnownRo
     }
 
     let replaces = match only_change {
-        Some(first) => replaces_first_route(known, first),
+        Some(first) => replaces_first_route(report, first),
         None => service.history.is_empty(),
     };
-    replaces && can_have_groups(service, &known.route())
+    replaces && can_have_groups(service, &report.route())
 }
 
 /// Returns whether a reported route takes precedence over the route set by `first`.
-fn replaces_first_route(known: &KnownRoute, first: &RouteChange) -> bool {
+fn replaces_first_route(report: &KnownRoute, first: &RouteChange) -> bool {
     match first.kind {
-        ChangeKind::Created => known.received_at <= first.at,
+        ChangeKind::Created => report.received_at <= first.at,
         ChangeKind::Recovered {
             cluster,
             revision,
             first_registration_at,
-        } => match (first_registration_at, known.first_registration_at) {
+        } => match (first_registration_at, report.first_registration_at) {
             // Both are initial routes, so the earlier registration wins.
             (Some(current), Some(reported)) => {
-                reported < current || (reported == current && known.is_guess())
+                reported < current || (reported == current && report.is_guess())
             }
             // A deliberately changed route beats an initial route.
             (Some(_), None) => true,
             (None, Some(_)) => false,
             // The newer route wins, but revisions can be compared only within one cluster.
-            (None, None) => cluster == known.cluster && revision < known.revision,
+            (None, None) => cluster == report.cluster && revision < report.revision,
         },
         _ => false,
     }
@@ -110,7 +113,7 @@ pub(crate) fn recover(
     service: &mut Service,
     at: Revision,
     time: Timestamp,
-    known: &KnownRoute,
+    report: &KnownRoute,
     reporter: &Identity,
 ) {
     let mut change = Change {
@@ -127,16 +130,16 @@ pub(crate) fn recover(
 
     clear_route(service);
 
-    let route = Arc::new(known.route());
+    let route = Arc::new(report.route());
     for name in route.groups() {
         let group = service.groups.entry(name.clone());
         group.or_insert_with_key(|name| Group::new(name.clone(), at));
     }
 
     let kind = ChangeKind::Recovered {
-        cluster: known.cluster,
-        revision: known.revision,
-        first_registration_at: known.first_registration_at,
+        cluster: report.cluster,
+        revision: report.revision,
+        first_registration_at: report.first_registration_at,
     };
     let new = NewRoute {
         route: Arc::clone(&route),
@@ -145,20 +148,20 @@ pub(crate) fn recover(
     };
     let recovery = service.set_route(at, new, &change);
 
-    service.baseline = known.baseline;
-    for (name, number) in known.release_order.iter().zip(1..) {
+    service.baseline = report.baseline;
+    for (name, number) in report.release_order.iter().zip(1..) {
         if let Some(group) = service.groups.get_mut(name) {
             group.release_number = number;
         }
     }
 
     // Drop empty groups left over from an earlier report.
-    let is_named = |name: &GroupName| route.groups().any(|named| named == name);
+    let is_in_route = |name: &GroupName| route.groups().any(|named| named == name);
     service
         .groups
-        .retain(|name, group| group.instances > 0 || is_named(name));
+        .retain(|name, group| group.instances > 0 || is_in_route(name));
 
-    let rolled_back = known.rolled_back.iter().filter(|name| !is_named(name));
+    let rolled_back = report.rolled_back.iter().filter(|name| !is_in_route(name));
     for name in rolled_back.take(GROUPS_MAX) {
         let mark = Arc::clone(&recovery);
         match service.groups.get_mut(name) {
@@ -183,10 +186,10 @@ fn clear_route(service: &mut Service) {
     }
 }
 
-/// Returns whether the current route was recently recovered from the same cluster as `known`.
-pub(crate) fn was_recovered_from(service: &Service, time: Timestamp, known: &KnownRoute) -> bool {
+/// Returns whether the current route was recently recovered from the same cluster as `report`.
+pub(crate) fn was_recovered_from(service: &Service, time: Timestamp, report: &KnownRoute) -> bool {
     service.history.back().is_some_and(|newest| {
-        matches!(newest.kind, ChangeKind::Recovered { cluster, .. } if cluster == known.cluster)
+        matches!(newest.kind, ChangeKind::Recovered { cluster, .. } if cluster == report.cluster)
             && time.abs_diff(newest.at) <= RECOVERY_WINDOW
     })
 }
@@ -198,7 +201,7 @@ impl KnownRoute {
     pub fn guess(group: GroupName, since: Timestamp) -> KnownRoute {
         let route = Route::single(group, RoutePolicy::default());
         KnownRoute {
-            cluster: 0,
+            cluster: NO_CLUSTER,
             revision: Revision(0),
             received_at: since,
             weights: route.weights,
@@ -214,24 +217,24 @@ impl KnownRoute {
 
     /// Returns whether this route was created by [`Self::guess`].
     fn is_guess(&self) -> bool {
-        self.cluster == 0 && self.first_registration_at.is_some()
+        self.cluster == NO_CLUSTER && self.first_registration_at.is_some()
     }
 }
 
 impl Service {
-    /// Resolves a conflict between two guessed routes: the current route and `known`. Returns the
+    /// Resolves a conflict between two guessed routes: the current route and `report`. Returns the
     /// current route if it wins.
     ///
     /// The returned route is then recovered again, which gives it the current revision.
     /// [`Service::is_route_guessed`] ignores groups that are newer than the route, so it would
     /// otherwise miss the conflict.
-    pub(crate) fn older_guess(&self, known: &KnownRoute) -> Option<KnownRoute> {
+    pub(crate) fn older_guess(&self, report: &KnownRoute) -> Option<KnownRoute> {
         let since = self.guessed_since()?;
         let weights = &self.route()?.weights;
 
-        let wins = known.is_guess()
-            && *weights != known.weights
-            && Some(since) <= known.first_registration_at;
+        let wins = report.is_guess()
+            && *weights != report.weights
+            && Some(since) <= report.first_registration_at;
         if !wins {
             return None;
         }
@@ -245,7 +248,7 @@ impl Service {
     fn guessed_since(&self) -> Option<Timestamp> {
         match self.history.back()?.kind {
             ChangeKind::Recovered {
-                cluster: 0,
+                cluster: NO_CLUSTER,
                 first_registration_at,
                 ..
             } => first_registration_at,
@@ -276,14 +279,16 @@ impl Service {
     ///
     /// Such a split may belong to a rollout that was lost with the previous cluster.
     pub fn has_recovered_split(&self) -> bool {
-        let mut same_weights = self
-            .history()
-            .take_while(|change| !change.changes_weights());
-        !self.is_confirmed
-            && self
-                .route()
-                .is_some_and(|route| route.weights.only().is_none())
-            && same_weights.any(|change| matches!(change.kind, ChangeKind::Recovered { .. }))
+        let is_split = self
+            .route()
+            .is_some_and(|route| route.weights.only().is_none());
+        if self.is_confirmed || !is_split {
+            return false;
+        }
+
+        self.history()
+            .take_while(|change| !change.changes_weights())
+            .any(|change| matches!(change.kind, ChangeKind::Recovered { .. }))
     }
 
     /// Confirms `route` if callers already follow it, and returns whether they do.
@@ -303,7 +308,7 @@ impl Service {
     pub(crate) fn expect_reports(&mut self) {
         if let (None, Some(route)) = (&self.known_route, &self.route) {
             self.known_route = Some(Arc::new(KnownRoute {
-                cluster: 0,
+                cluster: NO_CLUSTER,
                 revision: self.route_revision,
                 received_at: Timestamp::UNIX_EPOCH,
                 weights: route.weights.clone(),
@@ -319,11 +324,11 @@ impl Service {
     }
 
     /// Stores a reported route if it's the newest seen since a snapshot restore.
-    pub(crate) fn record_report(&mut self, reported: &KnownRoute) {
+    pub(crate) fn record_report(&mut self, report: &KnownRoute) {
         if let Some(newest) = &mut self.known_route
-            && newest.revision < reported.revision
+            && newest.revision < report.revision
         {
-            *newest = Arc::new(reported.clone());
+            *newest = Arc::new(report.clone());
         }
     }
 }

@@ -1,5 +1,9 @@
 //! Revokes and restores identities. Revoking an identity also removes its instances.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use crate::model::cluster_changes::{ClusterChange, Subject};
 use crate::model::command::{Change, Revoke};
 use crate::model::event::{Event, InstanceChangeKind};
@@ -7,15 +11,11 @@ use crate::model::instance::{Instance, LeaseKey};
 use crate::model::limits::REVOKED_MAX;
 use crate::model::name::InstanceId;
 use crate::model::notice::Verb;
-use crate::model::outcome::Outcome;
-use crate::model::outcome::Output;
+use crate::model::outcome::{Outcome, Output};
 use crate::model::rejection::Rejection;
 use crate::model::revision::Position;
 use crate::model::state::Registry;
 use crate::model::text::Identity;
-use std::cmp::Reverse;
-use std::collections::BTreeSet;
-use std::sync::Arc;
 
 impl Registry {
     pub(crate) fn revoke(&mut self, at: Position, request: &Revoke) -> Result<Output, Rejection> {
@@ -56,7 +56,8 @@ impl Registry {
         let mut evicted = Vec::new();
         if !*restore {
             removed = self.leases_registered_by(&identities);
-            evicted = self.check_revocation(&identities, &removed, change)?;
+            self.check_revocation(&identities, &removed, change)?;
+            evicted = self.revocations_to_evict(&identities)?;
         }
 
         let mut events = Vec::with_capacity(identities.len());
@@ -97,17 +98,14 @@ impl Registry {
         Event::ClusterChanged(record)
     }
 
-    /// Validates new revocations, returning the entries to evict if the revocation list is full.
-    ///
-    /// Only entries created by a revoked (or about to be revoked) author are evicted, newest first.
-    /// This keeps an attacker with a stolen operator certificate from blocking their own revocation
-    /// by filling the list.
+    /// Rejects revoking the author's own identity or, unless forced, removing a service's last
+    /// ready instances.
     fn check_revocation(
         &self,
         identities: &BTreeSet<&Identity>,
         removed: &[LeaseKey],
         change: &Change,
-    ) -> Result<Vec<Identity>, Rejection> {
+    ) -> Result<(), Rejection> {
         for &identity in identities {
             if has_name(&change.author.identity, identity) {
                 return Err(Rejection::OwnIdentity(identity.clone()));
@@ -124,7 +122,18 @@ impl Registry {
                 }
             }
         }
+        Ok(())
+    }
 
+    /// Returns the entries to evict so that `identities` fit in the revocation list.
+    ///
+    /// Only entries created by a revoked (or about to be revoked) author are evicted, newest first.
+    /// This keeps an attacker with a stolen operator certificate from blocking their own revocation
+    /// by filling the list.
+    fn revocations_to_evict(
+        &self,
+        identities: &BTreeSet<&Identity>,
+    ) -> Result<Vec<Identity>, Rejection> {
         let revoked = &self.cluster.revoked;
         let excess = (revoked.len() + identities.len()).saturating_sub(REVOKED_MAX);
         if excess == 0 {

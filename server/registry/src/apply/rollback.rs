@@ -13,8 +13,8 @@ use std::sync::Arc;
 use self::full_route::{at_revision, before_last_change};
 use self::weights::route_without;
 use crate::apply::shift::{RoutePlan, unknown_group};
-use crate::guards::capacity::CapacityGuard;
-use crate::model::command::{RollbackTarget, Undo};
+use crate::guards::capacity::{CapacityGuard, MinReady};
+use crate::model::command::{Change, RollbackTarget, Undo};
 use crate::model::destination::Level;
 use crate::model::group::{Group, GroupState, Tally};
 use crate::model::history::{ChangeKind, RouteChange};
@@ -29,6 +29,24 @@ use crate::model::state::Registry;
 /// Maximum number of alternatives to suggest in a rejection.
 const CHOICES_MAX: usize = 10;
 
+/// Whether a rollback is subject to the guards that `force` overrides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RollbackMode {
+    Guarded,
+    /// Traffic may go to a newer release, or to groups with no usable instances.
+    Forced,
+}
+
+impl RollbackMode {
+    pub(crate) fn requested_by(change: &Change) -> Self {
+        if change.force {
+            Self::Forced
+        } else {
+            Self::Guarded
+        }
+    }
+}
+
 /// The route after a rollback.
 struct RestoredRoute {
     route: Arc<Route>,
@@ -38,11 +56,13 @@ struct RestoredRoute {
 }
 
 impl Registry {
-    /// Returns the groups that can be rolled back without `force`, excluding no-ops.
+    /// Returns the groups that can be rolled back without `force`, each with the capacity shortage
+    /// that its rollback would cause, if any.
     ///
-    /// A group is omitted if it's the service's only release, or if its traffic would go to a newer
-    /// release. Each value describes the capacity shortage after that group's rollback, if any. As
-    /// in a rollout, 75% of the required capacity counts as enough.
+    /// As in a rollout, a shortage means less than 75% of the required capacity.
+    ///
+    /// A group is omitted if it's the service's only release, or if rolling it back would change
+    /// nothing or send traffic to a newer release.
     pub fn rollback_candidates(
         &self,
         name: &ServiceName,
@@ -63,7 +83,8 @@ impl Registry {
                 undo: Undo::Group(Some(group.name.clone())),
                 expected: None,
             };
-            let Ok(RoutePlan { new: Some(new), .. }) = plan(service, current, &request, false)
+            let Ok(RoutePlan { new: Some(new), .. }) =
+                plan(service, current, &request, RollbackMode::Guarded)
             else {
                 continue;
             };
@@ -80,7 +101,9 @@ impl Registry {
                 .weights
                 .iter()
                 .filter(|(gaining, weight)| *weight > current.weights.get(gaining))
-                .filter_map(|(gaining, weight)| guard.shortage(gaining, weight, None, false))
+                .filter_map(|(gaining, weight)| {
+                    guard.shortage(gaining, weight, MinReady::Proportional)
+                })
                 .find(|shortage| !shortage.is_within_tolerance());
             candidates.insert(group.name.clone(), too_small);
         }
@@ -93,7 +116,7 @@ pub(crate) fn plan(
     service: &Service,
     current: &Route,
     request: &RollbackTarget,
-    force: bool,
+    mode: RollbackMode,
 ) -> Result<RoutePlan, Rejection> {
     let tallies = service.tally();
     let guard = CapacityGuard::new(service, current, &tallies);
@@ -101,14 +124,14 @@ pub(crate) fn plan(
         route
             .weights
             .iter()
-            .filter_map(|(group, weight)| guard.shortage(group, weight, min_ready, false))
+            .filter_map(|(group, weight)| guard.shortage(group, weight, min_ready))
             .map(|shortage| Notice::from(shortage.to_string()))
             .collect::<Vec<_>>()
     };
 
     let mut rolled_back = Vec::new();
     let mut named_group = None;
-    let mut restored_route = match &request.undo {
+    let restored_route = match &request.undo {
         Undo::Group(group) => {
             rolled_back = groups_to_roll_back(service, group.as_ref());
             named_group = group.as_ref();
@@ -118,12 +141,13 @@ pub(crate) fn plan(
 
             let has_rules = named_group.is_some_and(|name| current.rules.targets(name));
             match already_undone_notice(service, current, named_group) {
-                None => without_group(service, current, named_group, force)?,
+                None => without_group(service, current, named_group, mode)?,
                 Some(notice) if rolled_back.is_empty() && !has_rules => {
                     return Ok(RoutePlan {
                         new: None,
                         rolled_back,
-                        warnings: [vec![notice], shortages(current, Some(1))].concat(),
+                        warnings: [vec![notice], shortages(current, MinReady::Instances(1))]
+                            .concat(),
                     });
                 }
                 // The group has no weight, but still needs to be marked as rolled back or have its
@@ -135,29 +159,35 @@ pub(crate) fn plan(
         Undo::Since(revision) => at_revision(service, *revision)?,
     };
 
-    let route = restored_route.route;
+    let RestoredRoute {
+        route,
+        origin,
+        mut warnings,
+    } = restored_route;
+
     // Unless forced, a rollback must leave traffic with somewhere to go.
     let is_failover = fails_over(service, &route, &rolled_back);
     let has_destination = has_usable_instance(&route, &tallies) || is_failover;
-    if !force && route.weights != current.weights && !has_destination {
+    if mode == RollbackMode::Guarded && route.weights != current.weights && !has_destination {
         return Err(none_ready_rejection(service, current, &route));
     }
 
     // An unchanged route adds no load, so only warn about groups with no ready instances.
-    let min_ready = (*route == *current).then_some(1);
-    restored_route.warnings.extend(shortages(&route, min_ready));
+    let min_ready = if *route == *current {
+        MinReady::Instances(1)
+    } else {
+        MinReady::Proportional
+    };
+    warnings.extend(shortages(&route, min_ready));
+
     // If there are usable instances but none is READY, they must all be SUSPECT.
     if has_usable_instance(&route, &tallies)
         && check_ready(service, current, &route, &rolled_back).is_err()
     {
-        restored_route
-            .warnings
-            .push(suspect_warning(service, &route));
+        warnings.push(suspect_warning(service, &route));
     }
     if is_failover {
-        restored_route
-            .warnings
-            .push(failover_warning(service, &route));
+        warnings.push(failover_warning(service, &route));
     }
 
     // Remove the rolled-back groups' rules, which would otherwise keep sending them traffic.
@@ -167,10 +197,10 @@ pub(crate) fn plan(
         new: Some(NewRoute {
             route,
             kind: ChangeKind::Rollback,
-            restored: restored_route.origin,
+            restored: origin,
         }),
         rolled_back,
-        warnings: restored_route.warnings,
+        warnings,
     })
 }
 
@@ -179,7 +209,7 @@ fn suspect_warning(service: &Service, route: &Route) -> Notice {
     let text = format!(
         "the instances in {} are suspect. If they're down, requests will fail or fall back to \
          other groups, including dark ones",
-        format_groups(groups(route).iter()),
+        format_groups(weighted_groups(route).iter()),
     );
     let status = NextStep::new("To check their status", Verb::Status).service(service.name());
     Notice::new(text, status)
@@ -189,7 +219,7 @@ fn suspect_warning(service: &Service, route: &Route) -> Notice {
 fn failover_warning(service: &Service, route: &Route) -> Notice {
     let text = format!(
         "traffic will fail over to another region until {} has a ready instance",
-        format_groups(groups(route).iter()),
+        format_groups(weighted_groups(route).iter()),
     );
     let status = NextStep::new("To check progress", Verb::Status).service(service.name());
     Notice::new(text, status)
@@ -278,7 +308,7 @@ fn check_no_newer_rule(
             .service(name)
             .target(group),
     ];
-    choices.extend(rollback_choices(service, current, false));
+    choices.extend(rollback_choices(service, current, RollbackMode::Guarded));
 
     let cause = RollbackBlocked::NewerRule {
         service: name.clone(),
@@ -318,7 +348,7 @@ fn already_undone_notice(
     // good releases, so don't suggest rolling them back.
     let mut next_steps = match state {
         Some(GroupState::RolledBack) => Vec::new(),
-        _ => rollback_choices(service, current, false),
+        _ => rollback_choices(service, current, RollbackMode::Guarded),
     };
 
     if next_steps.is_empty() {
@@ -347,7 +377,7 @@ fn change_that_emptied<'a>(
 ) -> Option<&'a Arc<RouteChange>> {
     let rollback = service
         .group(group)
-        .and_then(|known| known.rolled_back_by.as_ref());
+        .and_then(|group| group.rolled_back_by.as_ref());
     if rollback.is_some() {
         return rollback;
     }
@@ -370,22 +400,22 @@ fn without_group(
     service: &Service,
     current: &Route,
     group: Option<&GroupName>,
-    force: bool,
+    mode: RollbackMode,
 ) -> Result<RestoredRoute, Rejection> {
     let reject = |cause| Err(rollback_blocked(service, current, cause));
-    let name = || service.name().clone();
+    let service_name = || service.name().clone();
 
     let (raise, excluded): (_, Vec<&GroupName>) = match (group, &service.last_raise) {
-        (Some(group), _) => {
-            let known = service
-                .group(group)
-                .ok_or_else(|| unknown_group(service, group))?;
-            (known.raise.as_deref(), vec![group])
+        (Some(name), _) => {
+            let group = service
+                .group(name)
+                .ok_or_else(|| unknown_group(service, name))?;
+            (group.raise.as_deref(), vec![name])
         }
-        (None, None) => return reject(RollbackBlocked::FirstRoute(name())),
+        (None, None) => return reject(RollbackBlocked::FirstRoute(service_name())),
         (None, Some(last)) if last.is_return => {
             return reject(RollbackBlocked::Returned {
-                service: name(),
+                service: service_name(),
                 groups: last.change.raised_groups().cloned().collect(),
                 change: last.change.to_string(),
             });
@@ -393,7 +423,7 @@ fn without_group(
         (None, Some(last)) => (Some(&*last.change), last.change.raised_groups().collect()),
     };
 
-    route_without(service, current, raise, &excluded, force).or_else(reject)
+    route_without(service, current, raise, &excluded, mode).or_else(reject)
 }
 
 // === Suggested alternatives ===
@@ -404,8 +434,15 @@ fn rollback_blocked(service: &Service, current: &Route, cause: RollbackBlocked) 
         RollbackBlocked::NewerRelease { .. } | RollbackBlocked::NoneReady { .. } => Vec::new(),
         // The last change returned traffic to an older release, but that release could be bad too.
         // Also suggest forced rollbacks, which send traffic to the newer release.
-        RollbackBlocked::Returned { .. } => rollback_choices(service, current, true),
-        _ => rollback_choices(service, current, false),
+        RollbackBlocked::Returned { .. } => {
+            rollback_choices(service, current, RollbackMode::Forced)
+        }
+        RollbackBlocked::FirstRoute(_)
+        | RollbackBlocked::FirstGroup { .. }
+        | RollbackBlocked::NewerRule { .. }
+        | RollbackBlocked::GroupsGone { .. } => {
+            rollback_choices(service, current, RollbackMode::Guarded)
+        }
     };
     if choices.is_empty() {
         choices = switch_choices(service, current);
@@ -444,14 +481,14 @@ fn switch_choices(service: &Service, current: &Route) -> Vec<NextStep> {
 
 /// Suggests rolling back each active group, showing the resulting weights.
 ///
-/// With `may_force`, this includes rollbacks that send more traffic to a newer release.
-fn rollback_choices(service: &Service, current: &Route, may_force: bool) -> Vec<NextStep> {
+/// In forced mode, this includes rollbacks that send more traffic to a newer release.
+fn rollback_choices(service: &Service, current: &Route, mode: RollbackMode) -> Vec<NextStep> {
     let tallies = service.tally();
     let rollback = |name: &GroupName| {
         let raise = service.group(name)?.raise.as_deref();
-        let plan = |force| route_without(service, current, raise, &[name], force).ok();
-        let route = plan(may_force)?.route;
-        let verb = match plan(false) {
+        let plan = |mode| route_without(service, current, raise, &[name], mode).ok();
+        let route = plan(mode)?.route;
+        let verb = match plan(RollbackMode::Guarded) {
             Some(_) => Verb::Rollback,
             None => Verb::ForceRollback,
         };
@@ -519,13 +556,12 @@ pub(crate) fn check_ready(
 fn none_ready_rejection(service: &Service, current: &Route, new: &Route) -> Rejection {
     let cause = RollbackBlocked::NoneReady {
         service: service.name().clone(),
-        groups: groups(new),
+        groups: weighted_groups(new),
     };
     rollback_blocked(service, current, cause)
 }
 
-/// Returns a route's weighted groups.
-fn groups(route: &Route) -> Vec<GroupName> {
+fn weighted_groups(route: &Route) -> Vec<GroupName> {
     route.weights.iter().map(|(name, _)| name.clone()).collect()
 }
 

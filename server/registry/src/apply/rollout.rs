@@ -16,6 +16,7 @@ mod update;
 
 use std::sync::Arc;
 
+use crate::apply::rollback::RollbackMode;
 use crate::apply::shift::RoutePlan;
 use crate::apply::{rollback, shift};
 use crate::model::command::{Change, RollbackTarget, ServiceShift, Share, Target, Undo};
@@ -78,7 +79,7 @@ impl Registry {
     /// Fails if a control is gone or has no ready instances.
     pub fn check_roll_back(&self, rollout: &Rollout) -> Result<(), Rejection> {
         for canary in &rollout.canaries {
-            let planned = self.plan_roll_back(canary, false)?;
+            let planned = self.plan_roll_back(canary, RollbackMode::Guarded)?;
             if let Some(new) = planned.new {
                 let (service, current) = self.service_and_route(&canary.service, None)?;
                 rollback::check_ready(service, current, &new.route, &planned.rolled_back)?;
@@ -187,7 +188,7 @@ impl Registry {
         let plans = rollout
             .canaries
             .iter()
-            .map(|canary| self.plan_roll_back(canary, change.force))
+            .map(|canary| self.plan_roll_back(canary, RollbackMode::requested_by(change)))
             .collect::<Result<_, _>>()?;
 
         let output = self.commit_plans(at, rollout, plans, change);
@@ -216,13 +217,16 @@ impl Registry {
 
     /// Records the rollout's state in each service's history.
     fn record_state(&mut self, at: Position, rollout: &Rollout, change: &Change) -> Vec<Event> {
-        let note = |canary: &Canary| {
-            let service = self.service_mut(&canary.service)?;
+        let mut events = Vec::new();
+        for canary in &rollout.canaries {
+            let Some(service) = self.service_mut(&canary.service) else {
+                continue;
+            };
             let subject = format!("{} {}", canary.group, rollout.state);
-            service.record_change(at.revision(), ChangeKind::Rollout, subject, change)
-        };
-        let notes = rollout.canaries.iter().filter_map(note);
-        notes.map(Event::RouteChanged).collect()
+            let entry = service.record_change(at.revision(), ChangeKind::Rollout, subject, change);
+            events.extend(entry.map(Event::RouteChanged));
+        }
+        events
     }
 
     /// Stores the updated rollout and wraps it in an outcome.
@@ -275,7 +279,7 @@ impl Registry {
             // With the canary at 100%, there are no control weights to scale, so use the
             // proportions that a rollback would restore.
             _ if current.weights.only() == Some(&group) => {
-                let earlier = self.plan_roll_back(canary, false)?.new;
+                let earlier = self.plan_roll_back(canary, RollbackMode::Guarded)?.new;
                 let share = BasisPoints::new(share)?;
                 let weights = earlier
                     .and_then(|earlier| earlier.route.weights.with_share(&group, share))
@@ -317,7 +321,7 @@ impl Registry {
         Ok(planned)
     }
 
-    fn plan_roll_back(&self, canary: &Canary, force: bool) -> Result<RoutePlan, Rejection> {
+    fn plan_roll_back(&self, canary: &Canary, mode: RollbackMode) -> Result<RoutePlan, Rejection> {
         let request = RollbackTarget {
             service: canary.service.clone(),
             undo: Undo::Group(Some(canary.group.clone())),
@@ -325,7 +329,7 @@ impl Registry {
         };
         match self.service_and_route(&canary.service, None) {
             Ok((service, current)) if service.group(&canary.group).is_some() => {
-                rollback::plan(service, current, &request, force)
+                rollback::plan(service, current, &request, mode)
             }
             // The group no longer exists, so there is nothing to roll back.
             _ => Ok(RoutePlan::default()),

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::apply::rollback::RollbackMode;
 use crate::apply::shift::RoutePlan;
 use crate::apply::{rollback, shift};
 use crate::model::command::{Change, Rollback, SERVICES_PER_CHANGE_MAX, Shift};
 use crate::model::event::Event;
 use crate::model::history::RouteChange;
 use crate::model::name::ServiceName;
-use crate::model::outcome::Output;
-use crate::model::outcome::{Effect, Outcome, RouteUpdate};
+use crate::model::outcome::{Effect, Outcome, Output, RouteUpdate};
 use crate::model::rejection::{Missing, Rejection};
 use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::{Position, Revision};
@@ -52,7 +52,7 @@ impl Registry {
     ) -> Result<Output, Rejection> {
         let change = &request.change;
         let mut plans = Vec::with_capacity(names.len());
-        let mut restored = Vec::new();
+        let mut restored_services = Vec::new();
         for service_shift in &request.shifts {
             let (service, current) =
                 self.service_and_route(&service_shift.service, service_shift.expected)?;
@@ -70,11 +70,11 @@ impl Registry {
                 self.check_bake_passed(service, new, change)?;
             }
             plans.push(plan);
-            restored.extend(without_teardown);
+            restored_services.extend(without_teardown);
         }
 
         // Store the canceled teardowns only now, so that a rejected plan has no side effects.
-        for service in restored {
+        for service in restored_services {
             self.services
                 .insert(service.name().clone(), Arc::new(service));
         }
@@ -121,7 +121,12 @@ impl Registry {
         for target in &request.targets {
             let (service, current) = self.service_and_route(&target.service, target.expected)?;
             let target = self.rollback_target(target);
-            let plan = rollback::plan(service, current, &target, change.force)?;
+            let plan = rollback::plan(
+                service,
+                current,
+                &target,
+                RollbackMode::requested_by(change),
+            )?;
             if !change.force
                 && let Some(new) = &plan.new
             {
@@ -218,11 +223,11 @@ impl Registry {
             // accepting reported routes. That's only appropriate when the operator chooses a route.
             // Keep `known_route` if a rollback leaves the weights unchanged.
             let keeps_weights = |route: &Arc<Route>| route.weights == new.route.weights;
-            let only_marks =
+            let keeps_known_route =
                 !plan.rolled_back.is_empty() && service.route().is_some_and(keeps_weights);
             let known_route = service.known_route.take();
             let route_change = service.set_route(at.revision(), new, change);
-            service.known_route = if only_marks { known_route } else { None };
+            service.known_route = if keeps_known_route { known_route } else { None };
 
             for group in &plan.rolled_back {
                 if let Some(group) = service.groups.get_mut(group) {
@@ -303,10 +308,10 @@ pub(crate) fn check_service_list<'a>(
         return Err(Invalid::new(field, value, "must list 1 to 64 services"));
     }
 
-    let mut seen = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
     let mut unique = Vec::with_capacity(count);
     for name in names {
-        if !seen.insert(name) {
+        if !seen_names.insert(name) {
             return Err(Invalid::new(
                 field,
                 name,

@@ -39,7 +39,7 @@ pub(crate) fn plan(
     let (weights, kind) = resolve(service, current, &request.target, &service.tally())?;
     let warnings_from_rounding = rounding_warnings(current, &weights, &request.target);
 
-    let mut planned = plan_weights(service, current, request, change, (weights, kind))?;
+    let mut planned = plan_weights(service, current, request, change, weights, kind)?;
     planned
         .warnings
         .extend(warnings_from_rounding.into_iter().map(Notice::from));
@@ -52,7 +52,8 @@ pub(super) fn plan_weights(
     current: &Route,
     request: &ServiceShift,
     change: &Change,
-    (weights, kind): (Weights, ChangeKind),
+    weights: Weights,
+    kind: ChangeKind,
 ) -> Result<RoutePlan, Rejection> {
     let tallies = service.tally();
     let route = Route {
@@ -193,20 +194,19 @@ pub(super) fn resolve(
         Target::SwitchTo(group) => Ok((Weights::single(group.clone()), ChangeKind::Switch)),
         Target::Keep => Ok((current.weights.clone(), ChangeKind::Policy)),
         Target::Canary { group, share, .. } => {
-            let no_other_group = |requires_ready| Rejection::NoOtherGroup {
+            let no_other_group = || Rejection::NoOtherGroup {
                 service: service.name().clone(),
                 group: group.clone(),
-                requires_ready,
+                requires_ready: current.weights.iter().any(|(name, _)| name != group),
             };
             let share = match share {
                 Share::BasisPoints(share) => *share,
                 Share::Even => {
-                    proportional_canary_share(current, group, tallies).map_err(no_other_group)?
+                    proportional_canary_share(current, group, tallies).ok_or_else(no_other_group)?
                 }
             };
             let Some(weights) = current.weights.with_share(group, share) else {
-                let requires_ready = false;
-                return Err(no_other_group(requires_ready));
+                return Err(no_other_group());
             };
             Ok((weights, ChangeKind::Canary))
         }
@@ -215,20 +215,19 @@ pub(super) fn resolve(
 
 /// Returns a share for `group` that is proportional to its ready capacity.
 ///
-/// Returns `Err(true)` if the other weighted groups have no ready capacity, and `Err(false)` if no
-/// other group has weight.
+/// Returns `None` if no other weighted group has ready capacity.
 fn proportional_canary_share(
     current: &Route,
     group: &GroupName,
     tallies: &BTreeMap<GroupName, Tally>,
-) -> Result<BasisPoints, bool> {
+) -> Option<BasisPoints> {
     let ready = |name: &GroupName| tallies.get(name).map_or(0, |tally| tally.ready_capacity);
-    let others = || current.weights.iter().filter(|(name, _)| *name != group);
-    let capacity: u64 = others().map(|(name, _)| ready(name)).sum();
-    if capacity == 0 {
-        return Err(others().next().is_some());
+    let controls = current.weights.iter().filter(|(name, _)| *name != group);
+    let control_capacity: u64 = controls.map(|(name, _)| ready(name)).sum();
+    if control_capacity == 0 {
+        return None;
     }
-    Ok(capped_proportional_share(ready(group), capacity))
+    Some(capped_proportional_share(ready(group), control_capacity))
 }
 
 /// Warns about groups whose share rounds down to 0 when making room for a canary.
@@ -245,8 +244,8 @@ fn rounding_warnings(current: &Route, new: &Weights, target: &Target) -> Vec<Str
         .iter()
         .filter(|(name, _)| new.get(name) == 0)
         .map(|(name, weight)| {
-            let had = percent(weight);
-            format!("group {name} drops from {had}% to 0% due to rounding")
+            let old_share = percent(weight);
+            format!("group {name} drops from {old_share}% to 0% due to rounding")
         })
         .collect()
 }

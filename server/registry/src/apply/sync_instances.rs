@@ -12,7 +12,7 @@ use crate::model::command::{Change, KnownService, SyncInstances, SyncedInstance}
 use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
 use crate::model::history::ChangeKind;
 use crate::model::instance::shared_attributes::SharedAttributes;
-use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, Status, Ttl};
+use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, Process, Status, Ttl};
 use crate::model::name::{InstanceId, ServiceName};
 use crate::model::outcome::{Outcome, Output};
 use crate::model::rejection::Rejection;
@@ -76,11 +76,11 @@ impl Registry {
         // Also remove instances whose update was rejected, rather than keep a stale status.
         let rejected_ids = rejected.iter().map(|(id, _)| id);
         let unwanted: Vec<&InstanceId> = request.remove.iter().chain(rejected_ids).collect();
-        let gone = self.matching_instances(name, &unwanted, |instance| {
+        let removals = self.matching_instances(name, &unwanted, |instance| {
             instance.is_from_source(&request.source)
         });
         let kind = InstanceChangeKind::Deregistered(request.identity.clone());
-        events.extend(self.remove_synced(at, request.at, kind, name, &gone));
+        events.extend(self.remove_synced(at, request.at, kind, name, &removals));
 
         let service = self.service(name);
         let revision = service.map_or(Revision::default(), Service::revision);
@@ -119,8 +119,8 @@ impl Registry {
             return;
         };
 
-        if let Some(known) = &request.known {
-            restore_service(service, at.revision(), request, known, events);
+        if let Some(saved_state) = &request.known {
+            restore_service(service, at.revision(), request, saved_state, events);
         }
 
         for instance in &request.put {
@@ -185,26 +185,30 @@ impl Registry {
         };
 
         let is_unclaimed = self.is_unclaimed(name);
-        let was_lost = |known: &KnownService| {
-            let is_recovered = |service| was_recovered_from(service, request.at, &known.route);
+        let was_lost = |saved_state: &KnownService| {
+            let is_recovered =
+                |service| was_recovered_from(service, request.at, &saved_state.route);
             self.service(name).is_some_and(is_recovered) && !self.is_allowlist_confirmed(name)
         };
         let namespaces = match request.known.as_deref() {
-            Some(known) if is_unclaimed || was_lost(known) => known.namespaces.as_slice(),
+            Some(saved_state) if is_unclaimed || was_lost(saved_state) => {
+                saved_state.namespaces.as_slice()
+            }
             None if is_unclaimed => std::slice::from_ref(&oldest.namespace),
             _ => &[],
         };
 
-        let mut is_new = false;
+        let mut has_added = false;
         for from in namespaces
             .iter()
             .map(|namespace| request.qualify_namespace(namespace))
         {
             // If a limit is reached, skip the namespace. Its instances are rejected later.
-            if self.allow(name, &from) != Ok(true) {
+            let was_allowed = self.allowed_in(name).binary_search(&from).is_ok();
+            if was_allowed || self.allow(name, &from).is_err() {
                 continue;
             }
-            is_new = true;
+            has_added = true;
 
             // The source says that this namespace used to be allowed, but we can't verify that. Add
             // a history entry for operators to audit.
@@ -223,7 +227,7 @@ impl Registry {
                 )));
             }
         }
-        is_new
+        has_added
     }
 
     /// Enforces the restrictions on links.
@@ -231,22 +235,23 @@ impl Registry {
     /// A link can only add instances to a service that already has a local route. The instances'
     /// group must have the same name as the link, and no other source can use that group.
     fn check_link(&self, request: &SyncInstances, new: &SyncedInstance) -> Result<(), Rejection> {
-        let is_link = request.source.is_link();
-        if !is_link && new.group.is_remote() {
-            Err(Rejection::GroupRemote(new.group.clone()))
-        } else if is_link && new.group.as_str() != request.source.as_str() {
-            Err(Invalid::new("group", &new.group, "must match the link's name").into())
-        } else if is_link
-            && self
-                .service(&request.service)
-                .and_then(Service::route)
-                .is_none()
-        {
-            let rule = "must have had a ready instance in this region before a link can import it";
-            Err(Invalid::new("service", &request.service, rule).into())
-        } else {
-            Ok(())
+        if !request.source.is_link() {
+            if new.group.is_remote() {
+                return Err(Rejection::GroupRemote(new.group.clone()));
+            }
+            return Ok(());
         }
+
+        if new.group.as_str() != request.source.as_str() {
+            return Err(Invalid::new("group", &new.group, "must match the link's name").into());
+        }
+
+        let local_route = self.service(&request.service).and_then(Service::route);
+        if local_route.is_none() {
+            let rule = "must have had a ready instance in this region before a link can import it";
+            return Err(Invalid::new("service", &request.service, rule).into());
+        }
+        Ok(())
     }
 
     /// Adds or updates an instance, returning it if it's new to its group.
@@ -321,25 +326,31 @@ impl SyncInstances {
 
     /// Returns whether `instance` is already registered and up to date.
     fn is_up_to_date(&self, service: &Service, instance: &SyncedInstance) -> bool {
-        service.instance(&instance.id).is_some_and(|old| {
-            old.address == instance.address
-                && (old.declared_status, old.suspect_since().is_some()) == split_status(instance)
-                && old
-                    .not_ready
-                    .as_ref()
-                    .is_none_or(|old| old.reason == instance.reason)
-                && old.attributes.matches(&self.attributes(instance))
-        })
+        let Some(old) = service.instance(&instance.id) else {
+            return false;
+        };
+
+        let is_suspect = instance.status == Status::Suspect;
+        let has_same_status = old.declared_status == declared_status(instance.status)
+            && old.suspect_since().is_some() == is_suspect;
+        let has_same_reason = old
+            .not_ready
+            .as_ref()
+            .is_none_or(|not_ready| not_ready.reason == instance.reason);
+
+        old.address == instance.address
+            && has_same_status
+            && has_same_reason
+            && old.attributes.matches(&self.attributes(instance))
     }
 }
 
-/// Splits a synced status into a declared status and a SUSPECT flag.
-fn split_status(instance: &SyncedInstance) -> (DeclaredStatus, bool) {
-    match instance.status {
-        Status::Draining => (DeclaredStatus::Draining, false),
-        Status::Starting => (DeclaredStatus::Starting, false),
-        Status::Ready => (DeclaredStatus::Ready, false),
-        Status::Suspect => (DeclaredStatus::Ready, true),
+/// Converts a synced status to a declared status. SUSPECT is stored separately.
+fn declared_status(status: Status) -> DeclaredStatus {
+    match status {
+        Status::Draining => DeclaredStatus::Draining,
+        Status::Starting => DeclaredStatus::Starting,
+        Status::Ready | Status::Suspect => DeclaredStatus::Ready,
     }
 }
 
@@ -364,13 +375,13 @@ fn record_rolling_update(
         from: request.qualify_namespace(&new.namespace),
         workload: new.workload.clone(),
     };
-    let others = || {
+    let peers = || {
         service
             .instances()
             .filter(|other| *other.group() == new.group && other.origin() == Some(&origin))
     };
-    let is_first_with_template = others().next().is_some()
-        && others().all(|other| other.metadata().get(TEMPLATE_KEY) != template);
+    let is_first_with_template = peers().next().is_some()
+        && peers().all(|other| other.metadata().get(TEMPLATE_KEY) != template);
     if !is_first_with_template {
         return;
     }
@@ -394,7 +405,6 @@ fn upsert_instance(
     new: &SyncedInstance,
     events: &mut Vec<Event>,
 ) -> Option<Arc<Instance>> {
-    let (status, is_suspect) = split_status(new);
     let is_torn_down = service
         .group(&new.group)
         .is_some_and(|group| group.retiring);
@@ -408,13 +418,13 @@ fn upsert_instance(
     let member = BatchInstance {
         id: new.id.clone(),
         address: new.address.clone(),
-        status,
+        status: declared_status(new.status),
     };
     let since = in_same_group.map_or(at, |old| old.lease);
-    let mut instance = Instance::new(member, (None, None), attributes, since);
+    let mut instance = Instance::new(member, Process::default(), attributes, since);
     instance.is_torn_down = is_torn_down;
     instance.capacity_override = in_same_group.and_then(|old| old.capacity_override);
-    if is_suspect {
+    if new.status == Status::Suspect {
         instance.suspect_since = in_same_group
             .and_then(|old| old.suspect_since())
             .unwrap_or(at);
@@ -456,23 +466,29 @@ fn restore_service(
     service: &mut Service,
     at: Revision,
     request: &SyncInstances,
-    known: &KnownService,
+    saved_state: &KnownService,
     events: &mut Vec<Event>,
 ) {
     let before = service.known_route.clone();
-    if should_recover(service, request.at, &known.route) {
-        recover(service, at, request.at, &known.route, &request.identity);
+    if should_recover(service, request.at, &saved_state.route) {
+        recover(
+            service,
+            at,
+            request.at,
+            &saved_state.route,
+            &request.identity,
+        );
     } else {
-        service.record_report(&known.route);
+        service.record_report(&saved_state.route);
     }
     if service.known_route != before {
         service.revision = at;
     }
 
-    if !was_recovered_from(service, request.at, &known.route) {
+    if !was_recovered_from(service, request.at, &saved_state.route) {
         return;
     }
-    for name in &known.retiring {
+    for name in &saved_state.retiring {
         // Only restore the teardown if every instance in the group came from this source. A source
         // must not be able to stop anyone else's instances.
         let owns_all_instances = service

@@ -19,8 +19,7 @@ use crate::model::history::ChangeKind;
 use crate::model::instance::LeaseKey;
 use crate::model::name::{GroupName, InstanceId};
 use crate::model::notice::Notice;
-use crate::model::outcome::Outcome;
-use crate::model::outcome::Output;
+use crate::model::outcome::{Outcome, Output};
 use crate::model::rejection::{Missing, Rejection};
 use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::Position;
@@ -54,38 +53,46 @@ impl Registry {
             Operation::Teardown(request.group.clone())
         };
         let operations = [(&request.service, operation)];
-        let replay = |registry: &Self, earlier: &RequestRecord| {
-            let service = registry
-                .service(&request.service)
-                .ok_or_else(|| Missing::Service(request.service.clone()))?;
-            let Selection {
-                groups,
-                mut warnings,
-            } = select(service, request);
-            warnings.extend(service.superseded_warning(earlier));
+        let replay =
+            |registry: &Self, earlier: &RequestRecord| registry.replay_teardown(request, earlier);
 
-            let mut instances = 0;
-            for name in &groups {
-                if service.group(name).is_some_and(|group| group.retiring) {
-                    instances += leased_count(service, name);
-                    warnings.extend(synced_instances_warning(service, name).map(Notice::from));
-                }
-            }
-
-            Ok(Outcome::TornDown {
-                revision: earlier.revision,
-                groups,
-                instances,
-                warnings,
-            })
-        };
-
-        let execute = |registry: &mut Self| registry.tear_down(at, request);
+        let execute = |registry: &mut Self| registry.execute_teardown(at, request);
         self.execute_once(at, &request.change, &operations, replay, execute)
     }
 
+    /// Reconstructs the response to a teardown that was already applied.
+    fn replay_teardown(
+        &self,
+        request: &Teardown,
+        earlier: &RequestRecord,
+    ) -> Result<Outcome, Rejection> {
+        let service = self
+            .service(&request.service)
+            .ok_or_else(|| Missing::Service(request.service.clone()))?;
+        let Selection {
+            groups,
+            mut warnings,
+        } = select(service, request);
+        warnings.extend(service.superseded_warning(earlier));
+
+        let mut instances = 0;
+        for name in &groups {
+            if service.group(name).is_some_and(|group| group.retiring) {
+                instances += leased_count(service, name);
+                warnings.extend(synced_instances_warning(service, name).map(Notice::from));
+            }
+        }
+
+        Ok(Outcome::TornDown {
+            revision: earlier.revision,
+            groups,
+            instances,
+            warnings,
+        })
+    }
+
     /// Validates and applies a teardown that isn't a retry.
-    fn tear_down(&mut self, at: Position, request: &Teardown) -> Result<Output, Rejection> {
+    fn execute_teardown(&mut self, at: Position, request: &Teardown) -> Result<Output, Rejection> {
         let service = self
             .service(&request.service)
             .ok_or_else(|| Missing::Service(request.service.clone()))?;
@@ -255,12 +262,11 @@ impl Service {
             .map(|instance| instance.id().clone())
             .collect();
 
-        let drain = |id: &InstanceId| {
-            self.edit_instance(id, |instance| {
-                instance.is_torn_down = true;
-            })
-        };
-        ids.iter().filter_map(drain).collect()
+        let mut events = Vec::new();
+        for id in &ids {
+            events.extend(self.edit_instance(id, |instance| instance.is_torn_down = true));
+        }
+        events
     }
 }
 
@@ -281,7 +287,7 @@ fn synced_instances_warning(service: &Service, group: &GroupName) -> Option<Stri
         return None;
     }
 
-    let name = |origin: &&Origin| {
+    let describe = |origin: &&Origin| {
         let mut others = service.instances().filter(|other| other.group() != group);
         if others.any(|other| other.origin() == Some(origin)) {
             format!("this group's instances of {origin} (which also runs another group)")
@@ -292,7 +298,7 @@ fn synced_instances_warning(service: &Service, group: &GroupName) -> Option<Stri
     let mut workloads: Vec<String> = origins
         .iter()
         .take(WORKLOADS_LISTED_MAX)
-        .map(name)
+        .map(describe)
         .collect();
     if origins.len() > workloads.len() {
         workloads.push(format!("{} more", origins.len() - workloads.len()));
@@ -331,8 +337,8 @@ fn remove_rules(service: &mut Service, at: Position, groups: &[GroupName], chang
 fn check_weight(service: &Service, name: &GroupName, force: bool) -> Result<(), Rejection> {
     let weight = service.weight(name);
     let mut others = service.groups().filter(|group| group.name != *name);
-    let only = others.all(|group| group.retiring);
-    if weight == 0 || (only && force) {
+    let is_only_group = others.all(|group| group.retiring);
+    if weight == 0 || (is_only_group && force) {
         return Ok(());
     }
 
@@ -340,6 +346,6 @@ fn check_weight(service: &Service, name: &GroupName, force: bool) -> Result<(), 
         service: service.name().clone(),
         group: name.clone(),
         weight,
-        only,
+        only: is_only_group,
     })
 }

@@ -15,6 +15,7 @@ use crate::model::service::Service;
 use crate::model::state::Registry;
 use crate::model::state::address_index::AddressIndex;
 use crate::model::state::outcome_hash::OutcomeHash;
+use crate::model::validation_error::Invalid;
 
 /// An immutable copy of the registry at one log position. Creating one only copies pointers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,8 +35,29 @@ pub struct Snapshot {
 pub struct SnapshotError {
     /// The snapshot's log position.
     pub applied: Position,
-    /// A description of the inconsistency.
-    pub problem: String,
+    /// The violated invariant.
+    pub problem: SnapshotProblem,
+}
+
+/// A violation of a snapshot-wide invariant.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[allow(missing_docs, reason = "the messages document the variants")]
+pub enum SnapshotProblem {
+    #[error("too many services ({0})")]
+    TooManyServices(usize),
+    #[error("the cluster history refers to future revision {0}")]
+    FutureClusterChange(Revision),
+    #[error("rollout {id} refers to future revision {revision}")]
+    FutureRollout { id: Revision, revision: Revision },
+    #[error("rollout {id}: {error}")]
+    InvalidPlan { id: Revision, error: Box<Invalid> },
+    #[error("service {name} refers to future revision {revision}")]
+    FutureService {
+        name: ServiceName,
+        revision: Revision,
+    },
+    #[error("duplicate service {0}")]
+    DuplicateService(ServiceName),
 }
 
 impl Snapshot {
@@ -51,41 +73,35 @@ impl Snapshot {
         let applied = self.applied;
         let fail = |problem| Err(SnapshotError { applied, problem });
         if self.services.len() > SERVICES_MAX {
-            return fail(format!("too many services ({})", self.services.len()));
+            return fail(SnapshotProblem::TooManyServices(self.services.len()));
         }
 
-        if let Some(newer) = self
-            .cluster
-            .changes
-            .iter()
-            .map(|change| change.revision)
-            .find(|revision| *revision > applied.revision())
-        {
-            return fail(format!(
-                "the cluster history refers to future revision {newer}"
-            ));
+        for change in &self.cluster.changes {
+            if change.revision > applied.revision() {
+                return fail(SnapshotProblem::FutureClusterChange(change.revision));
+            }
         }
 
         for rollout in &self.rollouts {
             let id = rollout.id;
-            let newest = id.max(rollout.revision);
-            if newest > applied.revision() {
-                return fail(format!("rollout {id} refers to future revision {newest}"));
+            let revision = id.max(rollout.revision);
+            if revision > applied.revision() {
+                return fail(SnapshotProblem::FutureRollout { id, revision });
             }
-            if let Err(invalid) = rollout.plan.check() {
-                return fail(format!("rollout {id}: {invalid}"));
+            if let Err(error) = rollout.plan.check().map_err(Box::new) {
+                return fail(SnapshotProblem::InvalidPlan { id, error });
             }
         }
 
         let mut services = OrdMap::new();
         for service in self.services {
             let name = service.name.clone();
-            let newest = newest_revision(&service);
-            if newest > applied.revision() {
-                return fail(format!("service {name} refers to future revision {newest}"));
+            let revision = newest_revision(&service);
+            if revision > applied.revision() {
+                return fail(SnapshotProblem::FutureService { name, revision });
             }
             if services.insert(name.clone(), service).is_some() {
-                return fail(format!("duplicate service {name}"));
+                return fail(SnapshotProblem::DuplicateService(name));
             }
         }
         Ok(services)

@@ -18,6 +18,15 @@ pub(crate) struct CapacityGuard<'a> {
     serving_capacity: u64,
 }
 
+/// The minimum that a group must have ready.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum MinReady {
+    /// This many instances, and at least one.
+    Instances(u32),
+    /// Capacity in proportion to the group's weight, and at least one instance.
+    Proportional,
+}
+
 impl<'a> CapacityGuard<'a> {
     /// Creates a guard that estimates the service's load from the ready capacity of the groups in
     /// the `current` route.
@@ -63,17 +72,16 @@ impl<'a> CapacityGuard<'a> {
     ) -> Result<Vec<String>, Rejection> {
         let mut warnings = Vec::new();
         for (group, weight) in new.weights.iter() {
-            let gains = weight > current.weights.get(group);
-            let shortage = if gains {
-                let even = is_even(&request.target, group);
-                self.shortage(group, weight, request.min_ready, even)
+            let gains_weight = weight > current.weights.get(group);
+            let min_ready = if gains_weight {
+                requested_min_ready(request, group)
             } else {
                 // For a group that isn't gaining traffic, only warn if it has no ready instances.
-                self.shortage(group, weight, Some(1), false)
+                MinReady::Instances(1)
             };
 
-            match shortage {
-                Some(shortage) if gains && !force => {
+            match self.shortage(group, weight, min_ready) {
+                Some(shortage) if gains_weight && !force => {
                     return Err(Rejection::TooFewReady(Box::new(shortage)));
                 }
                 Some(shortage) => warnings.push(shortage.to_string()),
@@ -84,15 +92,11 @@ impl<'a> CapacityGuard<'a> {
     }
 
     /// Returns the shortage if `group` lacks the ready instances or capacity for `weight`.
-    ///
-    /// `even` means that the weight was derived from the group's capacity. One ready instance is
-    /// then enough.
     pub(crate) fn shortage(
         &self,
         group: &GroupName,
         weight: u32,
-        min_ready: Option<u32>,
-        even: bool,
+        min_ready: MinReady,
     ) -> Option<TooFewReady> {
         let tally = self.tallies.get(group).copied().unwrap_or_default();
         let by_count =
@@ -108,9 +112,8 @@ impl<'a> CapacityGuard<'a> {
         };
 
         let needed = match min_ready {
-            Some(min) => by_count(min.max(1)),
-            None if even => by_count(1),
-            None => by_capacity().or_else(|| by_count(1)),
+            MinReady::Instances(count) => by_count(count.max(1)),
+            MinReady::Proportional => by_capacity().or_else(|| by_count(1)),
         };
         needed.map(|needed| self.build_shortage(group, weight, tally, needed))
     }
@@ -179,7 +182,7 @@ impl Service {
         let tallies = self.tally();
         let guard = CapacityGuard::new(self, route, &tallies);
         let shortages = route.weights.iter().filter_map(|(group, weight)| {
-            let shortage = guard.shortage(group, weight, None, false)?;
+            let shortage = guard.shortage(group, weight, MinReady::Proportional)?;
             let ready = shortage.ready_capacity;
             let is_too_small = match shortage.needed {
                 Requirement::Capacity { needed, .. } => ready > 0 && ready * 4 < needed * 3,
@@ -191,6 +194,16 @@ impl Service {
     }
 }
 
-fn is_even(target: &Target, group: &GroupName) -> bool {
-    matches!(target, Target::Canary { group: canary, share: Share::Even, .. } if canary == group)
+/// Returns what `request` requires of a group that gains weight.
+fn requested_min_ready(request: &ServiceShift, group: &GroupName) -> MinReady {
+    let has_even_share = matches!(
+        &request.target,
+        Target::Canary { group: canary, share: Share::Even, .. } if canary == group
+    );
+    match request.min_ready {
+        Some(count) => MinReady::Instances(count),
+        // An even share is derived from the group's capacity, so one ready instance is enough.
+        None if has_even_share => MinReady::Instances(1),
+        None => MinReady::Proportional,
+    }
 }

@@ -17,19 +17,19 @@ impl Registry {
     pub(crate) fn latest_analysis(
         &self,
         service: &Service,
-        group: &GroupName,
+        name: &GroupName,
     ) -> Option<&Arc<Rollout>> {
         // A deploy starts with `raise`, the change that gave the group weight. Groups in an initial
         // or recovered route have no such change, so use their creation revision.
-        let known = service.group(group)?;
-        let started = known
+        let group = service.group(name)?;
+        let started = group
             .raise
             .as_ref()
-            .map_or(known.created, |raise| raise.revision);
+            .map_or(group.created, |raise| raise.revision);
 
         self.rollouts.for_service(service.name()).find(|rollout| {
             let canary = rollout.canary(service.name());
-            canary.is_some_and(|canary| canary.group == *group)
+            canary.is_some_and(|canary| canary.group == *name)
                 && rollout.id.max(rollout.route_revision) >= started
         })
     }

@@ -11,8 +11,7 @@ use crate::model::command::Change;
 use crate::model::limits::REQUESTS_MAX;
 use crate::model::name::ServiceName;
 use crate::model::notice::Notice;
-use crate::model::outcome::Outcome;
-use crate::model::outcome::Output;
+use crate::model::outcome::{Outcome, Output};
 use crate::model::rejection::{Rejection, StoredRejection};
 use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::{Position, Revision};
@@ -183,11 +182,11 @@ impl Registry {
             let mut requests = self.service(name)?.requests.iter();
             requests.find(|request| request.request_id == change.request_id)
         };
-        let found = || operations.iter().filter_map(find_by_id);
+        let earlier_attempts = || operations.iter().filter_map(find_by_id);
 
         // For a genuine retry, every service has recorded the same operation at the same revision.
         // A mismatch means that the ID is being reused.
-        if let Some(first) = found().find(|request| request.rejection.is_none()) {
+        if let Some(first) = earlier_attempts().find(|request| request.rejection.is_none()) {
             let is_same = |part: &(&ServiceName, Operation)| {
                 let (_, operation) = part;
                 find_by_id(part).is_some_and(|request| {
@@ -213,7 +212,7 @@ impl Registry {
                 .started
                 .is_some_and(|started| started < request.revision)
         };
-        let rejected = found().find(was_handled_since_start);
+        let rejected = earlier_attempts().find(was_handled_since_start);
         match rejected.and_then(|request| request.rejection.clone()) {
             Some(rejection) => Err(Rejection::Replayed(rejection)),
             None => Ok(None),
@@ -243,10 +242,11 @@ impl Service {
         // takes precedence over it.
         let is_same =
             |request: &RequestRecord| operation.is_idempotent() && request.operation == *operation;
-        let mut newer = self.requests_after(started, operation);
-        match newer.find(|request| {
+        let is_conflict = |request: &&RequestRecord| {
             !is_same(request) && !operation.takes_precedence_over(&request.operation)
-        }) {
+        };
+        let conflict = self.requests_after(started, operation).find(is_conflict);
+        match conflict {
             None => Ok(()),
             Some(newer) => Err(Rejection::Superseded {
                 service: self.name.clone(),
@@ -275,11 +275,11 @@ impl Service {
             .requests_after(earlier.revision, &earlier.operation)
             .next()?;
         let revision = earlier.revision;
-        let now = self.describe_target(&earlier.operation);
+        let current_state = self.describe_target(&earlier.operation);
 
         let text = format!(
             "this request was already applied at revision {revision} and was not reapplied. \
-             Since then, {newer}, and {now}"
+             Since then, {newer}, and {current_state}"
         );
         Some(text.into())
     }

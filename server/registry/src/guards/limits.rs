@@ -70,10 +70,10 @@ pub(crate) fn check_group_limit(
 ///
 /// `GROUP.SERVICE` lookups are case-insensitive, so the two would be ambiguous.
 fn check_distinct(service: &Service, new: &GroupName) -> Result<(), Rejection> {
-    let Some(known) = service.groups.keys().find(|name| name.eq_ignore_case(new)) else {
+    let Some(existing_name) = service.groups.keys().find(|name| name.eq_ignore_case(new)) else {
         return Ok(());
     };
 
-    let rule = format!("must not differ only by case from existing group {known}");
+    let rule = format!("must not differ only by case from existing group {existing_name}");
     Err(Invalid::new("instance.group", new, rule).into())
 }

@@ -1,6 +1,6 @@
 //! Protects live rollouts from conflicting changes, and checks capacity before each step.
 
-use crate::guards::capacity::CapacityGuard;
+use crate::guards::capacity::{CapacityGuard, MinReady};
 use crate::model::command::{ServiceShift, Target};
 use crate::model::instance::{Capacity, Status};
 use crate::model::name::{GroupName, ServiceName};
@@ -98,8 +98,10 @@ impl Registry {
             // A rollout's bake step requires similar per-instance load on the canary and the
             // controls. A standalone bake is exempt, because it never exceeds the share that the
             // operator chose.
-            let needs_equal_load = step == rollout.plan.bake_step() && !rollout.is_bake();
-            service.check_canary(canary, share, needs_equal_load)?;
+            if step == rollout.plan.bake_step() && !rollout.is_bake() {
+                service.check_equal_load(canary, share)?;
+            }
+            service.check_canary(canary, share)?;
             if share > SAFE_SHARE_MAX && !is_return {
                 service.check_control(canary)?;
             }
@@ -201,21 +203,8 @@ impl Service {
         tallies.map(|tally| tally.ready_capacity).sum()
     }
 
-    /// Checks that a canary has enough ready capacity for `share` basis points.
-    fn check_canary(
-        &self,
-        canary: &Canary,
-        share: u32,
-        needs_equal_load: bool,
-    ) -> Result<(), Finding> {
-        let too_small = |message: String, needed| {
-            let capacity_advice = self.capacity_advice(std::slice::from_ref(&canary.group), needed);
-            Err(Finding::new(
-                Cause::CanaryTooSmall,
-                format!("{message}. {capacity_advice}"),
-            ))
-        };
-
+    /// Checks that a canary can take `share` basis points at the controls' per-instance load.
+    fn check_equal_load(&self, canary: &Canary, share: u32) -> Result<(), Finding> {
         // The bake step compares latencies, so per-instance load must be similar on both sides.
         // Equal load requires a canary capacity of `control * share / rest`, and we accept 90% of
         // that.
@@ -223,7 +212,7 @@ impl Service {
         let rest = u64::from(WHOLE.saturating_sub(share)).max(1);
         let needed = (control * u64::from(share) * 9).div_ceil(rest * 10);
         let ready = self.capacity_of(std::slice::from_ref(&canary.group));
-        if needs_equal_load && ready < needed {
+        if ready < needed {
             let message = format!(
                 "{} {} has a ready capacity of {ready}, but needs {needed} to bake at {}% under \
                  the same per-instance load as {}",
@@ -232,21 +221,32 @@ impl Service {
                 percent(share),
                 canary.control_names(),
             );
-            return too_small(message, needed);
+            return Err(self.canary_too_small(canary, &message, needed));
         }
+        Ok(())
+    }
 
+    /// Checks that a canary has enough ready capacity for `share` basis points.
+    fn check_canary(&self, canary: &Canary, share: u32) -> Result<(), Finding> {
         let tallies = self.tally();
         let shortage = self.route().and_then(|route| {
-            CapacityGuard::new(self, route, &tallies).shortage(&canary.group, share, None, false)
+            let guard = CapacityGuard::new(self, route, &tallies);
+            guard.shortage(&canary.group, share, MinReady::Proportional)
         });
         if let Some(shortage) = shortage {
             let needed = match shortage.needed {
                 Requirement::Capacity { needed, .. } => needed,
                 Requirement::Instances(_) => 1,
             };
-            return too_small(shortage.to_string(), needed);
+            return Err(self.canary_too_small(canary, &shortage.to_string(), needed));
         }
         Ok(())
+    }
+
+    /// Builds the finding for a canary whose ready capacity is below `needed`.
+    fn canary_too_small(&self, canary: &Canary, problem: &str, needed: u64) -> Finding {
+        let advice = self.capacity_advice(std::slice::from_ref(&canary.group), needed);
+        Finding::new(Cause::CanaryTooSmall, format!("{problem}. {advice}"))
     }
 }
 

@@ -229,10 +229,19 @@ pub struct NotReady {
     pub reason: Reason,
 }
 
+/// The process behind a self-registered instance. Both fields are `None` for a synced instance.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Process {
+    /// See [`InstanceSpec::process_id`].
+    pub(crate) id: Option<NonZeroU32>,
+    /// See [`InstanceSpec::first_lease`].
+    pub(crate) first_lease: Option<Revision>,
+}
+
 impl Instance {
     pub(crate) fn new(
         member: BatchInstance,
-        (process_id, first_lease): (Option<NonZeroU32>, Option<Revision>),
+        process: Process,
         attributes: Attributes,
         lease: Revision,
     ) -> Self {
@@ -240,8 +249,8 @@ impl Instance {
             id: member.id,
             address: member.address,
             attributes,
-            process_id,
-            address_since: first_lease.map_or(lease, |first| first.min(lease)),
+            process_id: process.id,
+            address_since: process.first_lease.map_or(lease, |first| first.min(lease)),
             lease,
             suspect_since: Revision(0),
             capacity_override: None,

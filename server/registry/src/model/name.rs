@@ -14,6 +14,9 @@ pub const TLS_IDENTITY_BYTES_MAX: usize = 512;
 /// names. IDs in `host:port` form use the address limit instead.
 pub const ID_BYTES_MAX: usize = 253;
 
+/// The prefix of every link name. A link's source and groups are named after the link.
+pub const LINK_PREFIX: &str = "link.";
+
 checked_text!(
     /// The name that callers use to reach a service. Always lowercase, even in `GROUP.SERVICE`
     /// form.
@@ -116,12 +119,7 @@ impl GroupName {
     pub fn eq_ignore_case(&self, other: &GroupName) -> bool {
         self.as_str().eq_ignore_ascii_case(other.as_str())
     }
-}
 
-/// The prefix of every link name. A link's source and groups are named after the link.
-pub const LINK_PREFIX: &str = "link.";
-
-impl GroupName {
     /// Returns whether this name is reserved for instances that a link imports from another region.
     pub fn is_remote(&self) -> bool {
         self.as_str().starts_with(LINK_PREFIX)
@@ -139,16 +137,14 @@ pub(crate) fn check_name(
     bytes_max: usize,
     rule: &'static str,
 ) -> Result<(), &'static str> {
-    let alphanumeric = |byte: u8| byte.is_ascii_alphanumeric();
+    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
+
     let bytes = value.as_bytes();
-    let is_valid_end = |end: Option<&u8>| end.is_some_and(|&byte| alphanumeric(byte));
-    let valid = bytes.len() <= bytes_max
-        && is_valid_end(bytes.first())
-        && is_valid_end(bytes.last())
-        && bytes
-            .iter()
-            .all(|&byte| alphanumeric(byte) || b"._-".contains(&byte));
-    if valid { Ok(()) } else { Err(rule) }
+    let is_valid = bytes.len() <= bytes_max
+        && bytes.first().is_some_and(u8::is_ascii_alphanumeric)
+        && bytes.last().is_some_and(u8::is_ascii_alphanumeric)
+        && bytes.iter().all(is_allowed);
+    if is_valid { Ok(()) } else { Err(rule) }
 }
 
 /// The service that a caller belongs to, and its group if known.

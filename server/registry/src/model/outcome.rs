@@ -154,14 +154,14 @@ pub struct RouteUpdate {
     pub effect: Effect,
 }
 
-/// Whether a command changed a route.
+/// Whether a command changed the routes or drain that it targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// The command changed at least one route.
+    /// The command made at least one change.
     Changed,
-    /// The routes already matched the request.
+    /// The state already matched the request.
     Unchanged,
-    /// The command was a retry, and an earlier attempt had already changed the routes.
+    /// The command was a retry, and an earlier attempt had already made the change.
     Replayed,
 }
 

@@ -1,5 +1,7 @@
 //! Records of handled operator requests, used to detect retries and conflicts.
 
+use std::fmt;
+
 use crate::model::command::{Adjustment, Share, Target, Undo};
 use crate::model::instance::Capacity;
 use crate::model::name::{GroupName, InstanceId};
@@ -11,7 +13,6 @@ use crate::model::rollout::Action;
 use crate::model::route::format_weights;
 use crate::model::rule::Rules;
 use crate::model::text::{Author, RequestId};
-use std::fmt;
 
 /// What a request does to one service.
 ///

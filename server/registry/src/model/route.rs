@@ -55,30 +55,34 @@ impl Weights {
     ///
     /// Fails unless there are 1 to 100 distinct groups with nonzero weights that sum to 10,000.
     pub fn new(weights: impl IntoIterator<Item = (GroupName, u32)>) -> Result<Self, Invalid> {
-        let mut checked = Vec::new();
+        let mut shares = Vec::new();
         for (group, weight) in weights {
             let weight = BasisPoints::new(weight).map_err(|e| e.at(format!("weights[{group}]")))?;
-            checked.push((group, weight));
+            shares.push((group, weight));
         }
 
-        let count = checked.len();
+        let count = shares.len();
         if count == 0 || count > GROUPS_MAX {
             let value = format_args!("{count} groups");
             return Err(Invalid::new("weights", value, "must list 1 to 100 groups"));
         }
 
-        checked.sort_by(|a, b| a.0.cmp(&b.0));
-        if let Some(duplicate) = checked.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-            let rule = "must not contain duplicate groups";
-            return Err(Invalid::new("weights", &duplicate[0].0, rule));
+        sort_by_name(&mut shares);
+        for pair in shares.windows(2) {
+            if let [(group, _), (next_group, _)] = pair
+                && group == next_group
+            {
+                let rule = "must not contain duplicate groups";
+                return Err(Invalid::new("weights", group, rule));
+            }
         }
 
-        let sum: u32 = checked.iter().map(|(_, weight)| weight.get()).sum();
+        let sum: u32 = shares.iter().map(|(_, weight)| weight.get()).sum();
         if sum != WHOLE {
             let value = format_args!("a sum of {sum}");
             return Err(Invalid::new("weights", value, "must sum to 10,000"));
         }
-        Ok(Self(checked))
+        Ok(Self(shares))
     }
 
     /// Creates weights that send all traffic to `group`.
@@ -88,10 +92,11 @@ impl Weights {
 
     /// Returns a group's share in basis points, or 0 if it isn't listed.
     pub fn get(&self, group: &GroupName) -> u32 {
-        match self.0.binary_search_by(|(name, _)| name.cmp(group)) {
-            Ok(index) => self.0[index].1.get(),
-            Err(_) => 0,
-        }
+        let Ok(index) = self.0.binary_search_by(|(name, _)| name.cmp(group)) else {
+            return 0;
+        };
+        let (_, share) = &self.0[index];
+        share.get()
     }
 
     /// Returns the group that receives 100% of traffic, if any.
@@ -115,14 +120,14 @@ impl Weights {
         }
 
         weights.push((group.clone(), share));
-        weights.sort_by(|a, b| a.0.cmp(&b.0));
+        sort_by_name(&mut weights);
         Some(Self(weights))
     }
 
     /// Returns the groups matching `should_keep`, scaled up to 100%, or `None` if none match.
     pub(crate) fn filter_groups(&self, should_keep: impl Fn(&GroupName) -> bool) -> Option<Self> {
-        let kept = self.scale_matching(should_keep, WHOLE);
-        (!kept.is_empty()).then_some(Self(kept))
+        let shares = self.scale_matching(should_keep, WHOLE);
+        (!shares.is_empty()).then_some(Self(shares))
     }
 
     /// Returns a copy in which groups matching `is_fixed` are pinned to their weights in `earlier`.
@@ -141,7 +146,7 @@ impl Weights {
         }
 
         weights.extend(fixed.cloned());
-        weights.sort_by(|a, b| a.0.cmp(&b.0));
+        sort_by_name(&mut weights);
         Some(Self(weights))
     }
 
@@ -161,14 +166,15 @@ impl Weights {
         should_keep: impl Fn(&GroupName) -> bool,
         sum: u32,
     ) -> Vec<(GroupName, BasisPoints)> {
-        let mut kept: Vec<(GroupName, u32)> = self
+        let mut shares: Vec<(GroupName, u32)> = self
             .iter()
             .filter(|(name, _)| should_keep(name))
             .map(|(name, weight)| (name.clone(), weight))
             .collect();
-        apportion(&mut kept, sum);
+        apportion(&mut shares, sum);
 
-        kept.into_iter()
+        shares
+            .into_iter()
             .filter_map(|(name, weight)| Some((name, BasisPoints::new(weight).ok()?)))
             .collect()
     }
@@ -281,6 +287,10 @@ pub(crate) fn capped_proportional_share(ready_capacity: u64, other_capacity: u64
     BasisPoints(nearest.clamp(1, u128::from(PROPORTIONAL_SHARE_MAX)) as u16)
 }
 
+fn sort_by_name(weights: &mut [(GroupName, BasisPoints)]) {
+    weights.sort_by(|(a, _), (b, _)| a.cmp(b));
+}
+
 /// Scales `weights` to sum to `target_sum`, using the largest remainder (Hamilton) method.
 fn apportion(weights: &mut [(GroupName, u32)], target_sum: u32) {
     let current_sum: u64 = weights.iter().map(|(_, weight)| u64::from(*weight)).sum();
@@ -300,7 +310,8 @@ fn apportion(weights: &mut [(GroupName, u32)], target_sum: u32) {
     // The sort is stable, so ties are broken by name.
     remainders.sort_by_key(|(remainder, _)| std::cmp::Reverse(*remainder));
     for (_, index) in remainders.into_iter().take(unassigned as usize) {
-        weights[index].1 += 1;
+        let (_, weight) = &mut weights[index];
+        *weight += 1;
     }
 }
 

@@ -36,6 +36,11 @@ const RESERVED_HEADERS: [&str; 16] = [
 ];
 const RESERVED_PREFIXES: [&str; 2] = ["grpc-", "x-envoy-"];
 
+// Characters that each kind of value can't contain, because they act as delimiters.
+const FORBIDDEN_IN_HEADER: &str = "";
+const FORBIDDEN_IN_COOKIE: &str = " \",;\\";
+const FORBIDDEN_IN_PATH: &str = " ?#";
+
 /// A route's validated rules. The first matching rule wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules(Arc<[Rule]>);
@@ -148,14 +153,14 @@ impl Condition {
         match self {
             Self::Header(name, value) => {
                 check_header_name(name)?;
-                value.check("rules.header", "")
+                value.check("rules.header", FORBIDDEN_IN_HEADER)
             }
             Self::Cookie(name, value) => {
                 check_name("rules.cookie", name)?;
-                value.check("rules.cookie", " \",;\\")
+                value.check("rules.cookie", FORBIDDEN_IN_COOKIE)
             }
             Self::PathPrefix(prefix) if prefix.starts_with('/') => {
-                check_text("rules.path_prefix", prefix, " ?#")
+                check_text("rules.path_prefix", prefix, FORBIDDEN_IN_PATH)
             }
             Self::PathPrefix(prefix) => Err(Invalid::new(
                 "rules.path_prefix",
@@ -227,8 +232,8 @@ fn check_text(field: &str, text: &str, forbidden: &str) -> Result<(), Invalid> {
 
     let rule = if !is_printable || !(1..=VALUE_BYTES_MAX).contains(&text.len()) {
         format!("must have a value of 1 to {VALUE_BYTES_MAX} printable ASCII characters")
-    } else if let Some(found) = text.chars().find(|found| forbidden.contains(*found)) {
-        format!("must not contain {found:?}")
+    } else if let Some(character) = text.chars().find(|c| forbidden.contains(*c)) {
+        format!("must not contain {character:?}")
     } else if text.trim() != text {
         "must not have leading or trailing spaces".to_owned()
     } else if text.ends_with('*') {

@@ -12,7 +12,7 @@ use crate::interval::Sample;
 use crate::statistics::tally::SEGMENTS_MAX;
 
 /// Maximum number of errors excluded per cold start.
-const FAILURES_PER_INSTANCE: u64 = 3;
+const ERRORS_PER_START_MAX: u64 = 3;
 
 /// Maximum number of errors excluded per release over the whole rollout.
 const EXCLUDED_ERRORS_MAX: u64 = 30;
@@ -32,20 +32,19 @@ pub(crate) struct ColdStarts {
 
 impl ColdStarts {
     /// Removes cold-start errors from an interval's sample.
-    pub(crate) fn remove_failures(&mut self, sample: &mut Sample, ready: &[&Instance]) {
+    pub(crate) fn exclude_errors(&mut self, sample: &mut Sample, ready: &[&Instance]) {
         self.allowances
-            .retain(|id, _| ready.iter().any(|ready| ready.id().as_str() == id));
+            .retain(|id, _| ready.iter().any(|instance| instance.id().as_str() == id));
 
         for (id, load) in &mut sample.instances {
             if !self.allowances.contains_key(id.as_str()) && self.allowances.len() < SEGMENTS_MAX {
-                self.allowances
-                    .insert(id.to_string(), FAILURES_PER_INSTANCE);
+                self.allowances.insert(id.to_string(), ERRORS_PER_START_MAX);
             }
             let Some(allowance) = self.allowances.get_mut(id.as_str()) else {
                 continue;
             };
 
-            let failures = load
+            let excluded = load
                 .errors
                 .min(*allowance)
                 .min(EXCLUDED_ERRORS_MAX.saturating_sub(self.failures));
@@ -53,18 +52,18 @@ impl ColdStarts {
             *allowance = if load.successes() > 0 {
                 0
             } else {
-                *allowance - failures
+                *allowance - excluded
             };
-            self.failures += failures;
-            sample.cold_start_failures += failures;
+            self.failures += excluded;
+            sample.cold_start_errors += excluded;
 
             for load in [load, &mut sample.load] {
-                load.requests = load.requests.saturating_sub(failures);
-                load.errors = load.errors.saturating_sub(failures);
+                load.requests = load.requests.saturating_sub(excluded);
+                load.errors = load.errors.saturating_sub(excluded);
             }
         }
 
-        self.later_requests = match sample.cold_start_failures {
+        self.later_requests = match sample.cold_start_errors {
             0 => self.later_requests.saturating_add(sample.load.requests),
             _ => 0,
         };

@@ -50,7 +50,7 @@ impl Baseline {
     pub(super) fn from_history(
         minutes: &[Summary],
         interval_seconds: u32,
-        failures: Threshold,
+        error_threshold: Threshold,
     ) -> Self {
         let all: Summary = minutes.iter().copied().sum();
         let is_enough = all.failures.requests as f64 >= REQUESTS_MIN
@@ -68,9 +68,9 @@ impl Baseline {
             .map(|period| period.iter().copied().sum::<Summary>());
         let error_rate = median(periods.map(|period| period.failures.fraction()));
         let newest_error_rate = Some(newest.failures.fraction());
-        let baseline_faults =
-            failures.above(error_rate.unwrap_or(0.0)) * newest.failures.requests as f64;
-        let is_outage = significantly_exceeds(newest.failures.faults as f64, baseline_faults);
+        let tolerated_errors =
+            error_threshold.above(error_rate.unwrap_or(0.0)) * newest.failures.requests as f64;
+        let is_outage = significantly_exceeds(newest.failures.faults as f64, tolerated_errors);
 
         let latency = median(minutes.iter().filter_map(Summary::mean_latency));
         let newest_latency = newest.mean_latency().unwrap_or(0.0);
@@ -128,7 +128,7 @@ impl Baseline {
         threshold: Threshold,
         has_all_requests: bool,
     ) -> bool {
-        let Some((baseline, now)) = self.error_rate.zip(minutes.mean()) else {
+        let Some((baseline, recent_rate)) = self.error_rate.zip(minutes.mean()) else {
             return false;
         };
 
@@ -137,11 +137,11 @@ impl Baseline {
         } else {
             self.median_error_rate
         };
-        let tolerated_errors = threshold.above(now) * minutes.requests;
+        let tolerated_errors = threshold.above(recent_rate) * minutes.requests;
         let has_recovered = baseline > lowest
             && significantly_exceeds(baseline * minutes.requests, tolerated_errors);
         if has_recovered {
-            self.error_rate = Some(now.max(lowest));
+            self.error_rate = Some(recent_rate.max(lowest));
         }
         has_recovered
     }
@@ -158,8 +158,8 @@ impl Baseline {
             return methods.map(|(_, latency)| latency).sum();
         }
 
-        let first = self.mix_latency();
-        let baseline = first.map(|first| first.min(self.latency.unwrap_or(first)));
+        let initial = self.mix_latency();
+        let baseline = initial.map(|initial| initial.min(self.latency.unwrap_or(initial)));
         // If a method normally takes twice the baseline latency, each request counts as two.
         let weighted = methods.filter_map(|(method, latency)| {
             let weight = self.mix.get(method)?.mean()? / baseline?;

@@ -74,8 +74,8 @@ impl Health {
             .map(|period| period.unsuccessful.canary.all)
             .sum();
         let canary_impact = canary.mean().unwrap_or(0.0) + bad_response_rate;
-        if let Some(loss) =
-            loss.filter(|loss| loss.fraction > CONTROL_FAULT_THRESHOLD.above(canary_impact))
+        if let Some(loss) = loss
+            && loss.fraction > CONTROL_FAULT_THRESHOLD.above(canary_impact)
         {
             return Some(loss.finding);
         }
@@ -100,8 +100,8 @@ impl Health {
             .last_minute()?
             .map(|values| values.latency.mean())
             .both()?;
-        let compared = latency.canary.max(self.state.baseline.latency?);
-        let threshold = self.latency_threshold()?.above(compared);
+        let reference_latency = latency.canary.max(self.state.baseline.latency?);
+        let threshold = self.latency_threshold()?.above(reference_latency);
 
         let is_sustained = self.persists_for_a_minute(Side::Control, |quarter| {
             quarter.latency.mean().is_none_or(|mean| mean > threshold)
@@ -157,10 +157,10 @@ impl Health {
         let worse = if minute.is_control_worse(ALPHA) {
             Some(minute)
         } else if can_step_back {
-            let minutes = self.compare_sides(SETTLING);
-            minutes
+            let settling_period = self.compare_sides(SETTLING);
+            settling_period
                 .is_control_worse(BLOCK_STEP_BACK_ALPHA)
-                .then_some(minutes)
+                .then_some(settling_period)
         } else {
             None
         };

@@ -9,7 +9,7 @@ use trimtab_load::summary::Summary;
 use trimtab_load::table::Row;
 
 use crate::assessment::Context;
-use crate::interval::Interval;
+use crate::interval::{Interval, Sample};
 use crate::settings::Settings;
 use crate::sides::Side;
 use crate::statistics::tally::Tally;
@@ -68,14 +68,8 @@ impl Successes {
         let mut successes = 0.0;
         let mut client_errors = 0.0;
         for sample in Side::BOTH.map(|side| &interval.sides[side]) {
-            let faults = |fault, counts_overload: bool| {
-                let is_excluded = |method: &str, row: &Row| {
-                    settings.ignores(method) || !counts_overload && row.status.is_overload()
-                };
-                sample.faults(fault, false, is_excluded).all.total
-            };
             successes += sample.load.successes() as f64;
-            client_errors += faults(Fault::Unsuccessful, true) - faults(Fault::Failure, false);
+            client_errors += count_client_errors(sample, settings);
         }
 
         let baseline = self.baseline.mean().unwrap_or(0.0);
@@ -99,4 +93,16 @@ impl Successes {
             0.0
         }
     }
+}
+
+/// Counts the unsuccessful requests that either aren't failures or have an overload status.
+fn count_client_errors(sample: &Sample, settings: &Settings) -> f64 {
+    let is_ignored = |method: &str, _: &Row| settings.ignores(method);
+    let is_ignored_or_overload =
+        |method: &str, row: &Row| settings.ignores(method) || row.status.is_overload();
+
+    let by_instance = false;
+    let unsuccessful = sample.faults(Fault::Unsuccessful, by_instance, is_ignored);
+    let failed = sample.faults(Fault::Failure, by_instance, is_ignored_or_overload);
+    unsuccessful.all.total - failed.all.total
 }

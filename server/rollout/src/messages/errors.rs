@@ -3,7 +3,7 @@
 use trimtab_proto::requests::{Status, method};
 use trimtab_registry::plural::pluralize;
 
-use super::{MessageFormatter, percent, without};
+use super::{MessageFormatter, format_exclusion, percent};
 use crate::finding::{Errors, Rates};
 use crate::sides::Sides;
 use crate::statistics::tally::Tally;
@@ -17,15 +17,20 @@ impl MessageFormatter<'_> {
                 rates,
                 is_last_minute,
             } => {
-                let [count, rate, other, threshold] = format_rates(rates);
+                let FormattedRates {
+                    count,
+                    rate,
+                    control_rate,
+                    threshold,
+                } = format_rates(rates);
                 let when = if *is_last_minute {
                     " in the latest window"
                 } else {
                     ""
                 };
                 format!(
-                    "{name} has {} of {rate} ({count} requests{when}), compared with {other} for \
-                     {control} (threshold: {threshold})",
+                    "{name} has {} of {rate} ({count} requests{when}), compared with \
+                     {control_rate} for {control} (threshold: {threshold})",
                     fault.rate_phrase(),
                 )
             }
@@ -34,7 +39,12 @@ impl MessageFormatter<'_> {
                 status,
                 rates,
             } => {
-                let [count, rate, other, threshold] = format_rates(rates);
+                let FormattedRates {
+                    count,
+                    rate,
+                    control_rate,
+                    threshold,
+                } = format_rates(rates);
                 let verb = match status {
                     Some(status) if *status < Status::ERROR => format!("returned {status} for"),
                     Some(status) => format!("failed with \"{status}\" on"),
@@ -42,15 +52,15 @@ impl MessageFormatter<'_> {
                 };
                 format!(
                     "{name} {verb} {rate} of `{method}` requests ({count}), compared with \
-                     {other} for {control} (threshold: {threshold})"
+                     {control_rate} for {control} (threshold: {threshold})"
                 )
             }
             Errors::InInstance {
                 fault,
                 instance,
                 zone,
-                own,
-                others,
+                instance_rate,
+                peer_rate,
             } => {
                 let zone = match zone.as_str() {
                     "" => String::new(),
@@ -60,8 +70,8 @@ impl MessageFormatter<'_> {
                     "instance {instance} of {name}{zone} has {} of {}, compared with {} for the \
                      other instances",
                     fault.rate_phrase(),
-                    percent(*own),
-                    percent(*others),
+                    percent(*instance_rate),
+                    percent(*peer_rate),
                 )
             }
             Errors::MostFrequent(statuses) => {
@@ -114,10 +124,13 @@ impl MessageFormatter<'_> {
                 )
             }
             Errors::WithinThresholdWithout(segment) => {
-                format!("the rate is within the threshold {}", without(*segment))
+                format!(
+                    "the rate is within the threshold {}",
+                    format_exclusion(*segment)
+                )
             }
             Errors::OutlierExcluded(segment) => {
-                format!("the release is evaluated {}", without(*segment))
+                format!("the release is evaluated {}", format_exclusion(*segment))
             }
             Errors::WithinNoise => "the rate is above the threshold, but not significantly".into(),
             Errors::ColdStartsExcluded(failures) => format!(
@@ -138,19 +151,26 @@ impl MessageFormatter<'_> {
     }
 }
 
-/// Formats the canary's count and rate, the control's rate, and the threshold.
-fn format_rates(rates: &Rates) -> [String; 4] {
-    let control = match rates.control {
+/// [`Rates`] as text. `count` and `rate` are the canary's.
+struct FormattedRates {
+    count: String,
+    rate: String,
+    control_rate: String,
+    threshold: String,
+}
+
+fn format_rates(rates: &Rates) -> FormattedRates {
+    let control_rate = match rates.control {
         None => "no data".to_owned(),
         Some(0.0) => "0%".to_owned(),
         Some(rate) => percent(rate),
     };
-    [
-        format_tally(rates.canary),
-        percent(rates.canary.mean().unwrap_or(0.0)),
-        control,
-        percent(rates.threshold),
-    ]
+    FormattedRates {
+        count: format_tally(rates.canary),
+        rate: percent(rates.canary.mean().unwrap_or(0.0)),
+        control_rate,
+        threshold: percent(rates.threshold),
+    }
 }
 
 fn format_tally(Tally { total, requests }: Tally) -> String {

@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-use super::{MessageFormatter, join, millis, truncated_list, values, without};
+use super::{MessageFormatter, format_exclusion, format_values, join, millis, truncated_list};
 use crate::finding::{Caveat, Mean, Quantity};
 
 impl MessageFormatter<'_> {
     pub(super) fn format_mean(&self, finding: &Mean) -> String {
         match finding {
             Mean::ExceedsThreshold(quantity, metric) => {
-                let [canary, control, threshold] = values(metric);
+                let [canary, control, threshold] = format_values(metric);
                 format!(
                     "{}'s {quantity} is {canary}, compared with {control} for {} (threshold: \
                      {threshold})",
@@ -37,17 +37,20 @@ impl MessageFormatter<'_> {
     fn format_caveat(&self, caveat: &Caveat) -> String {
         match caveat {
             Caveat::Noise => "the difference isn't statistically significant".into(),
-            Caveat::Without(segment) => format!("values were measured {}", without(*segment)),
+            Caveat::Without(segment) => {
+                format!("values were measured {}", format_exclusion(*segment))
+            }
             Caveat::RequestMix => "the request mix or a single user explains the difference".into(),
             Caveat::SlowInstance {
                 instance,
                 instance_ms,
                 others_ms,
             } => {
-                let [own, others] = [*instance_ms, *others_ms].map(millis);
+                let latency = millis(*instance_ms);
+                let peers = millis(*others_ms);
                 join([
                     format!(
-                        "instance {instance} averages {own}, compared with {others} for the \
+                        "instance {instance} averages {latency}, compared with {peers} for the \
                          other instances"
                     ),
                     self.format_drain(instance),

@@ -45,15 +45,15 @@ impl MessageFormatter<'_> {
                 instance,
                 method,
                 feature,
-                own,
-                others,
+                instance_rate,
+                peer_rate,
             } => format!(
                 "instance {instance} of {name} is missing features in {:.0}% of sampled \
                  responses (such as {} in `{method}`), compared with {:.0}% for the other \
                  instances",
-                100.0 * own,
+                100.0 * instance_rate,
                 describe_feature(feature),
-                100.0 * others,
+                100.0 * peer_rate,
             ),
             Response::Compared {
                 samples,

@@ -1,6 +1,6 @@
 //! The summary shown when a rollout ships or a bake passes.
 
-use trimtab_proto::v1::SignalVerdict;
+use trimtab_proto::v1::{CanaryAnalysis, SignalResult, SignalVerdict};
 use trimtab_registry::plural::pluralize;
 use trimtab_registry::rollout::{IfNoData, Rollout};
 
@@ -20,11 +20,10 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
     };
 
     let has_passed = |signal: &&Signal| {
-        let mut results = bakes.iter().flat_map(|bake| &bake.signals);
-        results.all(|result| result.name != signal.name || result.verdict() == SignalVerdict::Pass)
+        signal_results(&bakes, signal.name).all(|result| result.verdict() == SignalVerdict::Pass)
     };
-    let (passed, others): (Vec<_>, Vec<_>) = signals_for(&rollout.plan).partition(has_passed);
-    let (ignored, mut unknown): (Vec<_>, Vec<_>) = others
+    let (passed, not_passed): (Vec<_>, Vec<_>) = signals_for(&rollout.plan).partition(has_passed);
+    let (ignored, mut without_data): (Vec<_>, Vec<_>) = not_passed
         .into_iter()
         .partition(|signal| signal.settings(&rollout.plan).is_ignored);
 
@@ -32,7 +31,7 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
         .iter()
         .chain(&ignored)
         .any(|signal| signal.name == ERROR_RATE);
-    let first = if has_analyzed_requests {
+    let headline = if has_analyzed_requests {
         format!("the canary passed {}", format_names(&passed))
     } else {
         format!(
@@ -40,7 +39,7 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
             format_names(&passed)
         )
     };
-    let mut sentences = vec![first];
+    let mut sentences = vec![headline];
 
     let needs_baseline = rollout.is_bake() && rollout.plan.if_no_data == IfNoData::Hold;
     if needs_baseline && !services.iter().all(Analysis::has_baseline) {
@@ -52,15 +51,11 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
     }
 
     // For low-traffic services, this message shows how uncertain the error rate is.
-    let failures = bakes
-        .iter()
-        .flat_map(|bake| &bake.signals)
-        .filter(|result| {
-            result.name == ERROR_RATE
-                && result.verdict() == SignalVerdict::Pass
-                && !result.message.is_empty()
-        });
-    sentences.extend(failures.map(|result| format!("During the bake, {}", result.message)));
+    for result in signal_results(&bakes, ERROR_RATE) {
+        if result.verdict() == SignalVerdict::Pass && !result.message.is_empty() {
+            sentences.push(format!("During the bake, {}", result.message));
+        }
+    }
 
     let mut problems = services
         .iter()
@@ -69,21 +64,7 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
         sentences.push(format!("Rolling back may be unsafe: {problem}"));
     }
 
-    let compared: Vec<_> = bakes
-        .iter()
-        .flat_map(|bake| &bake.signals)
-        .filter(|result| result.name == RESPONSES && result.verdict() == SignalVerdict::Pass)
-        .collect();
-    sentences.extend(
-        compared
-            .iter()
-            .map(|result| format!("During the bake, {}", result.message)),
-    );
-    sentences.push(if compared.is_empty() {
-        "Response content wasn't checked".to_owned()
-    } else {
-        "Response values weren't checked".to_owned()
-    });
+    sentences.extend(describe_response_checks(&bakes));
 
     let has_metrics = services
         .iter()
@@ -91,15 +72,14 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
     // List only skipped signals under "No data". A failed or inconclusive signal can only get here
     // if the rollout continued because the control was worse, and the rollback warning above covers
     // that case.
-    unknown.retain(|signal| {
-        let mut results = bakes.iter().flat_map(|bake| &bake.signals);
-        results
-            .any(|result| result.name == signal.name && result.verdict() == SignalVerdict::Skipped)
+    without_data.retain(|signal| {
+        signal_results(&bakes, signal.name).any(|result| result.verdict() == SignalVerdict::Skipped)
     });
-    unknown.retain(|signal| signal.name != RESPONSES && (has_metrics || !signal.needs_metrics()));
+    without_data
+        .retain(|signal| signal.name != RESPONSES && (has_metrics || !signal.needs_metrics()));
 
-    if !unknown.is_empty() {
-        sentences.push(format!("No data for {}", format_names(&unknown)));
+    if !without_data.is_empty() {
+        sentences.push(format!("No data for {}", format_names(&without_data)));
     }
     if !ignored.is_empty() {
         sentences.push(format!("Ignored: {}", format_names(&ignored)));
@@ -111,6 +91,33 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
     // Several services can produce the same sentence.
     sentences.dedup();
     sentences.join(". ")
+}
+
+/// Returns sentences that say what the `responses` signal did and didn't check.
+fn describe_response_checks(bakes: &[&CanaryAnalysis]) -> Vec<String> {
+    let mut sentences: Vec<String> = signal_results(bakes, RESPONSES)
+        .filter(|result| result.verdict() == SignalVerdict::Pass)
+        .map(|result| format!("During the bake, {}", result.message))
+        .collect();
+
+    let caveat = if sentences.is_empty() {
+        "Response content wasn't checked"
+    } else {
+        "Response values weren't checked"
+    };
+    sentences.push(caveat.to_owned());
+    sentences
+}
+
+/// Returns every service's result for the named signal.
+fn signal_results<'a>(
+    bakes: &'a [&'a CanaryAnalysis],
+    name: &'a str,
+) -> impl Iterator<Item = &'a SignalResult> {
+    bakes
+        .iter()
+        .flat_map(|bake| &bake.signals)
+        .filter(move |result| result.name == name)
 }
 
 /// Summarizes a bake that only compared the service with its baseline.

@@ -139,12 +139,15 @@ impl InstanceScrapes {
             });
             if let Some(increase) = increase {
                 entry.seconds += at.saturating_sub(*earlier_at).as_secs_f64();
-                entry.requests += increase.served.map_or(self.reported_requests, |_| {
+                entry.requests += if increase.served.is_some() {
                     increase.requests.requests() as f64
-                });
+                } else {
+                    self.reported_requests
+                };
                 for (metric, value) in increase.metrics {
                     *entry.metrics.entry(metric).or_default() += value;
                 }
+
                 methods.record(at, &increase.requests);
                 self.requests.merge(
                     &increase

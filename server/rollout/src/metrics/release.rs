@@ -57,13 +57,13 @@ impl ReleaseMetrics {
         let mut release = ReleaseMetrics::default();
         let mut succeeded = 0;
         let mut failed = 0;
-        let mut with_workers = 0;
+        let mut multi_worker_instances = 0;
         for (id, instance) in instances.clone() {
             release.instances += 1;
             release.exports_request_counts |= instance.exports_request_counts();
             release.is_unresponsive |= instance.is_unreadable();
             if instance.has_multiple_workers() {
-                with_workers += 1;
+                multi_worker_instances += 1;
                 release.problem = Some(ScrapeFailure::CountersReset(id.clone()));
                 continue;
             }
@@ -80,15 +80,16 @@ impl ReleaseMetrics {
 
         release.is_unresponsive |= failed > succeeded;
         release.is_unusable =
-            failed > succeeded || succeeded == 0 || 2 * with_workers > release.instances;
+            failed > succeeded || succeeded == 0 || 2 * multi_worker_instances > release.instances;
 
         // Prefer to report an instance that is currently unreadable. Occasional errors are ignored
         // as long as most scrapes succeed and every instance is readable.
+        let has_no_scrapes = succeeded == 0 && multi_worker_instances == 0;
         let errors = instances.clone().filter_map(|(id, instance)| {
             Some((instance.is_unreadable(), id, instance.error.as_ref()?))
         });
         if let Some((_, id, error)) = errors.max_by_key(|(is_unreadable, ..)| *is_unreadable)
-            && (release.is_unresponsive || succeeded == 0 && with_workers == 0)
+            && (release.is_unresponsive || has_no_scrapes)
         {
             release.problem = Some(ScrapeFailure::Unreadable(id.clone(), error.to_string()));
         }
@@ -108,10 +109,10 @@ impl ReleaseMetrics {
     /// Returns whether the release is a JVM that is still JIT-compiling.
     pub(crate) fn is_compiling(&self) -> bool {
         let counters = &self.window.counters;
-        let both = counters
+        let times = counters
             .get(&Metric::Compiler)
             .zip(counters.get(&Metric::Cpu));
-        both.is_some_and(|(compiler, cpu)| *compiler > COMPILER_FRACTION_MAX * cpu)
+        times.is_some_and(|(compiler, cpu)| *compiler > COMPILER_FRACTION_MAX * cpu)
     }
 
     /// Returns the scrape problem if this canary is unresponsive while its control isn't.

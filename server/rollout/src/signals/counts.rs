@@ -85,6 +85,13 @@ struct State {
     bake: Bake,
 }
 
+/// The sequential test with the most evidence against the canary.
+struct StrongestTest<'a> {
+    evidence: f64,
+    /// The method that the test covers, or `None` for the overall test.
+    method: Option<&'a str>,
+}
+
 impl Comparison for Counts {
     fn start_step(&mut self) {
         let State { all, methods, bake } = &mut self.state;
@@ -103,13 +110,13 @@ impl Comparison for Counts {
             return Assessment::new(Classification::Skipped, NoData::JustSteppedBack);
         }
 
-        let (evidence_before, _) = self.evidence(context);
+        let evidence_before = self.strongest_test(context).evidence;
         if interval.requests() > 0 {
             self.record_overall(context, interval);
             self.record_methods(context, interval);
         }
 
-        let (evidence, method) = self.evidence(context);
+        let StrongestTest { evidence, method } = self.strongest_test(context);
         let mut assessment = if evidence >= EVIDENCE_THRESHOLD {
             self.report_worse(method)
         } else if let Some(rare_method) = self.failing_rare_method(context) {
@@ -196,7 +203,9 @@ impl Counts {
             // Merge idle intervals into the newest entry so that they don't push faults out of the
             // window.
             Some(newest) if context.clock.idle_intervals > 0 => newest.merge(&totals),
-            _ => drop(self.last_minute.push(totals)),
+            _ => {
+                self.last_minute.push(totals);
+            }
         }
 
         let canary = &interval.sides.canary;
@@ -260,7 +269,7 @@ impl Counts {
 
         // Cold-start errors and an outlier instance's faults must be excluded. Per-method counts
         // aren't broken down by instance, so the only way to do that is to skip the whole interval.
-        let is_skipped = interval.sides.canary.cold_start_failures > 0
+        let is_skipped = interval.sides.canary.cold_start_errors > 0
             || self.outliers.canary.candidates().next().is_some();
         let requests = self.expected_split(
             context,
@@ -299,9 +308,7 @@ impl Counts {
         }
     }
 
-    /// Returns the strongest evidence from any test. If that test covers a single method, also
-    /// returns the method's name.
-    fn evidence(&self, context: &Context<'_>) -> (f64, Option<&str>) {
+    fn strongest_test(&self, context: &Context<'_>) -> StrongestTest<'_> {
         let mut strongest = self.weights.all * self.state.all.test.evidence();
         let mut strongest_method = None;
         for (method, count) in &self.state.methods {
@@ -315,7 +322,10 @@ impl Counts {
         // Apply a Bonferroni correction, since each service is another opportunity for a false
         // rollback.
         strongest /= context.rollout.canaries.len() as f64;
-        (strongest, strongest_method)
+        StrongestTest {
+            evidence: strongest,
+            method: strongest_method,
+        }
     }
 
     fn failing_rare_method(&self, context: &Context<'_>) -> Option<&str> {
@@ -396,9 +406,10 @@ impl Counts {
             assessment
                 .add_finding(worst.map_or(Errors::WithinNoise, Errors::WithinThresholdWithout));
         }
-        let cold = context.cold_start_failures;
-        if self.fault == Fault::Failure && cold > 0 {
-            assessment.add_finding(Errors::ColdStartsExcluded(cold));
+
+        let excluded_errors = context.cold_start_errors;
+        if self.fault == Fault::Failure && excluded_errors > 0 {
+            assessment.add_finding(Errors::ColdStartsExcluded(excluded_errors));
         }
 
         assessment.metrics.push(metric);

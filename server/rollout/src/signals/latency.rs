@@ -78,22 +78,22 @@ impl Comparison for Latency {
             self.step.record(context, interval);
         }
 
-        let mean = self.rule(context);
-        let mut detail = Rule {
+        let mean_rule = self.rule(context);
+        let mut detail_rule = Rule {
             scope: Scope::Detail,
-            ..mean.clone()
+            ..mean_rule.clone()
         };
-        detail.threshold.ratio *= DETAIL_FACTOR;
+        detail_rule.threshold.ratio *= DETAIL_FACTOR;
 
-        let Some(mut comparison) = self.step.all.compare(context, &mean) else {
-            return self.assess_estimate(context, detail);
+        let Some(mut comparison) = self.step.all.compare(context, &mean_rule) else {
+            return self.assess_estimate(context, detail_rule);
         };
 
         let outlier = self.slow_instance(context);
         self.exclude_worst_instance(&mut comparison, outlier.clone());
         // Per-method latencies and percentiles aren't broken down by instance, so a slow instance
         // can't be excluded. While any instance is slow, cap those comparisons at inconclusive.
-        detail.caveat = outlier.map(|outlier| (Classification::Inconclusive, outlier));
+        detail_rule.caveat = outlier.map(|outlier| (Classification::Inconclusive, outlier));
 
         let mut comparisons = vec![comparison];
         // Percentiles cover all methods, so skip them if the plan ignores any method.
@@ -101,10 +101,10 @@ impl Comparison for Latency {
             let means = || {
                 self.step
                     .all
-                    .most_favorable_view(context, &mean)
+                    .most_favorable_view(context, &mean_rule)
                     .values(0..u32::MAX)
             };
-            comparisons.extend(self.step.tails.compare(context, &detail, means));
+            comparisons.extend(self.step.tails.compare(context, &detail_rule, means));
         }
 
         // Skip "other", whose request mix can differ between the releases.
@@ -118,14 +118,14 @@ impl Comparison for Latency {
                 name: name.to_string(),
                 quantity: Quantity::MethodLatency(name.to_string()),
                 scope: Scope::Method,
-                ..detail.clone()
+                ..detail_rule.clone()
             };
             series.compare(context, &rule)
         }));
 
         // The canary is cold if any value passes only because of the JIT compilation allowance.
         let is_cold = comparisons.iter().any(|comparison| {
-            comparison.metric.canary() > comparison.metric.threshold() - mean.allowance
+            comparison.metric.canary() > comparison.metric.threshold() - mean_rule.allowance
                 && !comparison.metric.exceeds_threshold
         });
         self.assessor
@@ -169,8 +169,8 @@ impl Latency {
             let latencies = tables.map(|table| {
                 let mut latencies = Breakdown::default();
                 for Row { set, sums, .. } in table.rows_for(name).iter().filter(is_timed) {
-                    let micros =
-                        sums.micros as f64 + f64::from(counts_body) * sums.body_micros as f64;
+                    let body_micros = if counts_body { sums.body_micros } else { 0 };
+                    let micros = sums.micros as f64 + body_micros as f64;
                     latencies.add(*set, Tally::new(micros / 1e3, sums.requests as f64));
                 }
                 latencies
@@ -240,7 +240,7 @@ impl Latency {
         let intervals = || -> Vec<_> {
             window
                 .iter()
-                .filter_map(|each| means(each, segment))
+                .filter_map(|interval| means(interval, segment))
                 .collect()
         };
         let is_significant = slowest > self.settings.threshold.above(others)
@@ -265,18 +265,18 @@ impl Latency {
     /// Estimates latency from in-flight requests using Little's law.
     ///
     /// A single open stream can inflate the estimate, so it never triggers a rollback.
-    fn assess_estimate(&mut self, context: &Context<'_>, detail: Rule) -> Assessment {
+    fn assess_estimate(&mut self, context: &Context<'_>, detail_rule: Rule) -> Assessment {
         let rule = Rule {
             name: "estimated mean".to_owned(),
             quantity: Quantity::EstimatedLatency,
             caveat: Some((Classification::Inconclusive, Caveat::Estimated)),
-            ..detail
+            ..detail_rule
         };
         let estimate = self.step.estimate.compare(context, &rule);
 
         let blocker = match context.origin {
             Origin::Callers => estimate.is_some().then_some(NoData::NoLatencyReports),
-            _ => Some(NoData::NoLatencySeries),
+            Origin::Both | Origin::Instances => Some(NoData::NoLatencySeries),
         };
         self.assessor
             .assess(estimate.into_iter().collect(), blocker)

@@ -77,23 +77,23 @@ impl Comparison for Means {
 
     fn record(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         let observed = (self.observe)(context, interval, &self.settings);
-        let blocker = observed.as_ref().err().cloned();
+        let mut blocker = observed.as_ref().err().cloned();
         for MeanSample { rule, sides } in observed.into_iter().flatten() {
             if self.series.len() < COMBINED_METHODS_MAX || self.series.contains_key(&rule.name) {
                 let entry = self.series.entry(rule.name.clone());
-                let (known, series) = entry.or_insert_with(|| (rule.clone(), Series::default()));
+                let (stored_rule, series) =
+                    entry.or_insert_with(|| (rule.clone(), Series::default()));
                 series.record(context.clock.seen, &sides);
-                *known = rule;
+                *stored_rule = rule;
             }
         }
 
         let is_due = context.step.phase == Phase::Bake && context.is_step_time_elapsed();
-        let blocker = blocker.or_else(|| {
-            let is_early = self.schedule == Schedule::AtEndOfBake && !is_due;
-            is_early.then_some(NoData::BakeInProgress)
-        });
+        if blocker.is_none() && self.schedule == Schedule::AtEndOfBake && !is_due {
+            blocker = Some(NoData::BakeInProgress);
+        }
 
-        let comparison = match blocker {
+        let comparisons = match blocker {
             Some(_) => Vec::new(),
             None => self
                 .series
@@ -101,7 +101,7 @@ impl Comparison for Means {
                 .filter_map(|(rule, series)| series.compare(context, rule))
                 .collect(),
         };
-        self.assessor.assess(comparison, blocker)
+        self.assessor.assess(comparisons, blocker)
     }
 }
 
@@ -117,15 +117,15 @@ impl Assessor {
     pub(super) fn assess(
         &self,
         mut comparisons: Vec<MeanComparison>,
-        blocker: Option<NoData>,
+        mut blocker: Option<NoData>,
     ) -> Assessment {
         comparisons.sort_by_key(|comparison| Reverse(comparison.classification));
-        let blocker = blocker.or_else(|| {
-            (!comparisons
-                .iter()
-                .any(|comparison| comparison.has_enough_data))
-            .then_some(NoData::TooFewIntervals)
-        });
+        let has_enough_data = comparisons
+            .iter()
+            .any(|comparison| comparison.has_enough_data);
+        if blocker.is_none() && !has_enough_data {
+            blocker = Some(NoData::TooFewIntervals);
+        }
 
         let mut assessment = match (comparisons.first(), blocker) {
             (Some(first), ..) if first.classification > Classification::Skipped => {
@@ -141,7 +141,7 @@ impl Assessor {
         // Omit per-method caveats. With 20 methods, a few always exceed the threshold by chance.
         let (methods, others): (Vec<_>, Vec<_>) = comparisons
             .iter()
-            .partition(|each| each.rule.scope == Scope::Method);
+            .partition(|comparison| comparison.rule.scope == Scope::Method);
         if assessment.classification <= Classification::Skipped {
             for comparison in &others {
                 if let Some(caveat) = caveat_finding(comparison) {
@@ -157,9 +157,9 @@ impl Assessor {
             .iter()
             .enumerate()
             .filter(|(index, comparison)| {
-                comparison.rule.scope != Scope::Method
-                    || comparison.classification > Classification::Skipped
-                        && *index < LISTED_METHODS_MAX
+                let is_among_worst = comparison.classification > Classification::Skipped
+                    && *index < LISTED_METHODS_MAX;
+                comparison.rule.scope != Scope::Method || is_among_worst
             });
         assessment.metrics = listed
             .map(|(_, comparison)| comparison.metric.clone())
@@ -169,8 +169,8 @@ impl Assessor {
 
     fn report(&self, comparison: &MeanComparison) -> Assessment {
         let MeanComparison { rule, metric, .. } = comparison;
-        let beyond = Mean::ExceedsThreshold(rule.quantity.clone(), metric.clone());
-        let mut assessment = Assessment::new(comparison.classification, beyond);
+        let finding = Mean::ExceedsThreshold(rule.quantity.clone(), metric.clone());
+        let mut assessment = Assessment::new(comparison.classification, finding);
 
         let signal = self.signal;
         assessment.add_finding(match &comparison.caveat {

@@ -12,7 +12,19 @@ use super::{
 };
 use crate::settings::Settings;
 
+/// Maximum number of `--threshold` entries, and of `--ignore` entries.
 const OPTIONS_MAX: usize = 32;
+
+/// Upper limits on a `--threshold`.
+const RATIO_MAX: f64 = 1e3;
+const MARGIN_MAX: f64 = 1e9;
+
+/// The unit in which operators read and write a margin.
+struct MarginUnit {
+    suffix: &'static str,
+    /// The factor that converts a stored margin to this unit.
+    scale: f64,
+}
 
 /// Validates a plan's `--threshold` and `--ignore` options.
 ///
@@ -55,7 +67,7 @@ fn check_threshold(entry: &str) -> Result<(), Invalid> {
         let rule = format!(
             "must be a ratio from 1x to 1000x (such as {name}=2x) or a margin (such as \
              {name}=+5{})",
-            signal.margin_unit().0
+            signal.margin_unit().suffix
         );
         return Err(Invalid::new("threshold", entry, rule));
     }
@@ -67,19 +79,20 @@ fn check_ignore(entry: &str) -> Result<(), Invalid> {
     let parsed = entry
         .parse::<IgnoreRule>()
         .map_err(|error| Invalid::new("ignore", entry, error.to_string()))?;
-    let (name, ignored) = (parsed.signal.as_str(), parsed.scope.as_str());
-    if ignored.is_empty() {
+    let name = parsed.signal.as_str();
+    let scope = parsed.scope.as_str();
+    if scope.is_empty() {
         find_signal("ignore", entry, name, |_| true)?;
         return Ok(());
     }
 
     find_signal("ignore", entry, name, Signal::has_methods)?;
-    if !method::is_valid(ignored) {
+    if !method::is_valid(scope) {
         let rule =
             "must name a method as it appears in verdicts, such as 'success-rate:GET /items/*'";
         return Err(Invalid::new("ignore", entry, rule));
     }
-    if name == RESPONSES && !is_method_or_feature(ignored) {
+    if name == RESPONSES && !is_method_or_feature(scope) {
         let rule = "must name a method or response feature, such as 'responses:GET /items' or \
              'responses:field price'";
         return Err(Invalid::new("ignore", entry, rule));
@@ -125,7 +138,7 @@ pub(crate) fn settings_for(plan: &Plan, name: &str) -> Settings {
 /// `GET /users/4711`.
 ///
 /// Callers report the normalized form. The original is kept because instance metrics may use it.
-fn with_ids_replaced(mut methods: Vec<String>) -> Vec<String> {
+fn add_normalized_paths(mut methods: Vec<String>) -> Vec<String> {
     for given in methods.clone() {
         if let Some((verb, path)) = given.split_once(' ')
             && path.starts_with('/')
@@ -188,7 +201,7 @@ impl Signal {
         Settings {
             threshold,
             is_ignored: plan.ignore.iter().any(|name| applies(name)),
-            ignored_methods: with_ids_replaced(ignored_methods.collect()),
+            ignored_methods: add_normalized_paths(ignored_methods.collect()),
         }
     }
 
@@ -205,7 +218,7 @@ impl Signal {
         let (_, unit) = self.threshold?;
         let margin = match (limit?, unit) {
             (Limit::Ratio(ratio), _) => {
-                let is_valid = (1.0..=1e3).contains(&ratio);
+                let is_valid = (1.0..=RATIO_MAX).contains(&ratio);
                 return is_valid.then_some(Threshold { ratio, ..threshold });
             }
             (Limit::MarginPercent(margin), MetricUnit::Ratio)
@@ -214,20 +227,20 @@ impl Signal {
             _ => return None,
         };
 
-        let (_, scale) = self.margin_unit();
-        (0.0..=1e9).contains(&margin).then_some(Threshold {
+        let scale = self.margin_unit().scale;
+        (0.0..=MARGIN_MAX).contains(&margin).then_some(Threshold {
             margin: margin / scale,
             ..threshold
         })
     }
 
-    /// Returns the margin's display suffix and the factor that converts values to that unit.
-    fn margin_unit(&self) -> (&'static str, f64) {
-        match self.threshold {
+    fn margin_unit(&self) -> MarginUnit {
+        let (suffix, scale) = match self.threshold {
             Some((_, MetricUnit::Ratio)) => ("%", 100.0),
             Some((_, MetricUnit::Milliseconds)) => ("ms", 1.0),
             _ => ("", 1.0),
-        }
+        };
+        MarginUnit { suffix, scale }
     }
 
     fn describe_threshold(&self, settings: &Settings) -> String {
@@ -236,7 +249,7 @@ impl Signal {
         }
 
         let Threshold { ratio, margin } = settings.threshold;
-        let (suffix, scale) = self.margin_unit();
+        let MarginUnit { suffix, scale } = self.margin_unit();
         let numbers = match (margin * scale) as f32 {
             _ if self.threshold.is_none() => String::new(),
             0.0 => format!("{ratio}x"),

@@ -21,7 +21,7 @@ use crate::step::{OBSERVATIONS_MIN, Phase};
 pub(super) struct Queries {
     means: Means,
     /// Results so far, by query name.
-    windows: BTreeMap<String, QuerySummary>,
+    summaries: BTreeMap<String, QuerySummary>,
 }
 
 /// Summary of one query's results in this step.
@@ -40,7 +40,7 @@ impl Queries {
     pub(super) fn new(signal: &'static str, settings: Settings) -> Self {
         Self {
             means: Means::new(signal, observe, Schedule::AtEndOfBake, settings),
-            windows: BTreeMap::new(),
+            summaries: BTreeMap::new(),
         }
     }
 
@@ -50,7 +50,7 @@ impl Queries {
             count,
             can_be_worse,
             problem,
-        } = self.windows.get(name).cloned().unwrap_or_default();
+        } = self.summaries.get(name).cloned().unwrap_or_default();
 
         let is_bake = context.step.phase == Phase::Bake;
         match problem {
@@ -68,18 +68,18 @@ impl Queries {
 impl Comparison for Queries {
     fn start_step(&mut self) {
         self.means.start_step();
-        self.windows.clear();
+        self.summaries.clear();
     }
 
     fn record(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         for result in &interval.query_results {
-            let windows = self.windows.entry(result.name.clone()).or_default();
-            windows.count += usize::from(result.values.is_ok());
-            windows.can_be_worse |= result
+            let summary = self.summaries.entry(result.name.clone()).or_default();
+            summary.count += usize::from(result.values.is_ok());
+            summary.can_be_worse |= result
                 .values
                 .as_ref()
                 .is_ok_and(|values| !result.must_not_fall || values.control > 0.0);
-            windows.problem = result.values.as_ref().err().cloned();
+            summary.problem = result.values.as_ref().err().cloned();
         }
 
         let mut assessment = self.means.record(context, interval);

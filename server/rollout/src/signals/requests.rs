@@ -149,7 +149,7 @@ impl Requests {
 /// Estimates how many non-sticky requests started during an interval.
 fn started_requests(sample: &Sample) -> f64 {
     let ended = Load {
-        requests: sample.load.requests + sample.cold_start_failures,
+        requests: sample.load.requests + sample.cold_start_errors,
         ..sample.load
     };
     let independent = ended.independent_requests() as f64;
@@ -221,18 +221,22 @@ fn too_few_in_step(context: &Context<'_>) -> Option<Assessment> {
         return None;
     }
 
-    let needed =
-        if context.clock.counted < LONG_WINDOW.min(5 * intervals_for(plan, plan.step_seconds)) {
-            REQUESTS_MIN
-        } else {
-            u64::from(!is_next_safe)
-        };
-    (requests < needed).then(|| {
-        let finding = NoData::TooFewInStep { requests, needed };
-        let mut assessment = Assessment::new(Classification::TooFewRequests, finding);
-        if let Some(problem) = &context.metrics.canary.problem {
-            assessment.add_finding(NoData::Scrape(problem.clone()));
-        }
-        assessment
-    })
+    let waived_after = LONG_WINDOW.min(5 * intervals_for(plan, plan.step_seconds));
+    let needed = if context.clock.counted < waived_after {
+        REQUESTS_MIN
+    } else if is_next_safe {
+        return None;
+    } else {
+        1
+    };
+    if requests >= needed {
+        return None;
+    }
+
+    let finding = NoData::TooFewInStep { requests, needed };
+    let mut assessment = Assessment::new(Classification::TooFewRequests, finding);
+    if let Some(problem) = &context.metrics.canary.problem {
+        assessment.add_finding(NoData::Scrape(problem.clone()));
+    }
+    Some(assessment)
 }

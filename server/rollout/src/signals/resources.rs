@@ -104,9 +104,9 @@ pub(super) fn outgoing_requests(
         return scraped.map_err(|reason| NoData::NoOutgoingReports(Box::new(reason)));
     }
 
-    let mut observed = scraped.unwrap_or_default();
-    observed.extend(reported_outgoing_requests(interval, settings.threshold));
-    Ok(observed)
+    let mut samples = scraped.unwrap_or_default();
+    samples.extend(reported_outgoing_requests(interval, settings.threshold));
+    Ok(samples)
 }
 
 fn reported_outgoing_requests(interval: &Interval, threshold: Threshold) -> Vec<MeanSample> {
@@ -117,7 +117,7 @@ fn reported_outgoing_requests(interval: &Interval, threshold: Threshold) -> Vec<
         .chain(outgoing.control.keys())
         .collect();
 
-    let observed = services.into_iter().flat_map(|service| {
+    let samples = services.into_iter().flat_map(|service| {
         let requests = |side| outgoing[side].get(service).copied().unwrap_or_default();
         let noun = format!("requests to {service}");
         let per_request_tally = |side| {
@@ -136,20 +136,25 @@ fn reported_outgoing_requests(interval: &Interval, threshold: Threshold) -> Vec<
             detail_sample(error_rate_rule(&noun, threshold), Sides::from_fn(failed)),
         ]
     });
-    observed.collect()
+    samples.collect()
 }
 
 fn scraped_outgoing_requests(context: &Context<'_>, settings: &Settings) -> Observations {
     let releases = comparable_releases(context)?;
-    let mut observed = Vec::new();
+    let mut samples = Vec::new();
     let peers = Peer::ALL.into_iter();
     for peer in peers.filter(|peer| has_series(releases, Metric::Outgoing(*peer))) {
         let outgoing = Metric::Outgoing(peer);
         let noun = Metric::Outgoing(peer).noun();
-        observed.push(per_request(noun, outgoing, releases, settings.threshold));
+        samples.push(per_request_sample(
+            noun,
+            outgoing,
+            releases,
+            settings.threshold,
+        ));
 
         let rule = error_rate_rule(noun, settings.threshold);
-        observed.push(observe(rule, releases, |release| {
+        samples.push(observe(rule, releases, |release| {
             Tally::new(
                 release.latest.count(Metric::Failed(peer)),
                 release.latest.count(outgoing),
@@ -157,13 +162,13 @@ fn scraped_outgoing_requests(context: &Context<'_>, settings: &Settings) -> Obse
         }));
     }
 
-    require_any(observed, NoData::NoOutgoingSeries)
+    require_any(samples, NoData::NoOutgoingSeries)
 }
 
 /// Checks for leaks. A gauge must be both high and still growing, so a full pool or cache passes.
 pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
     let releases = comparable_releases(context)?;
-    let observed = GAUGES.into_iter().filter_map(|check| {
+    let samples = GAUGES.into_iter().filter_map(|check| {
         let metric = check.metric;
         let gauges = releases.map(|release| release.gauges.get(&metric)).both()?;
         let threshold = Threshold::new(
@@ -186,16 +191,16 @@ pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -
         Some(MeanSample { rule, sides })
     });
 
-    require_any(observed.collect(), NoData::NoGaugeSeries)
+    require_any(samples.collect(), NoData::NoGaugeSeries)
 }
 
 pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
     let releases = comparable_releases(context)?;
     let counters = Selector::parse_all(&context.rollout.plan.counters).unwrap_or_default();
-    let observed = counters.iter().enumerate().map(|(index, counter)| {
+    let samples = counters.iter().enumerate().map(|(index, counter)| {
         let metric = Metric::Named(index);
-        let mut observed = per_request(&counter.series, metric, releases, settings.threshold);
-        observed.rule.must_not_fall = counter.must_not_fall;
+        let mut sample = per_request_sample(&counter.series, metric, releases, settings.threshold);
+        sample.rule.must_not_fall = counter.must_not_fall;
 
         // Many exporters create series lazily, so a missing one counts as 0.
         let missing = match releases.map(|release| release.window.counters.get(&metric)) {
@@ -207,12 +212,12 @@ pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings)
                 canary: None,
                 control: Some(1.0..),
             } if !counter.must_not_fall => Caveat::CounterOnlyInControl,
-            _ => return observed,
+            _ => return sample,
         };
-        observed.rule.caveat = Some((Classification::Skipped, missing));
-        observed
+        sample.rule.caveat = Some((Classification::Skipped, missing));
+        sample
     });
-    Ok(observed.collect())
+    Ok(samples.collect())
 }
 
 /// Returns both releases' metrics, or the reason they can't be compared.
@@ -245,7 +250,7 @@ fn has_series(releases: Sides<&ReleaseMetrics>, metric: Metric) -> bool {
         .is_some()
 }
 
-fn per_request(
+fn per_request_sample(
     name: &str,
     metric: Metric,
     releases: Sides<&ReleaseMetrics>,
@@ -293,11 +298,11 @@ fn detail_sample(rule: Rule, tallies: Sides<Tally>) -> MeanSample {
     MeanSample { rule, sides }
 }
 
-/// Returns `Err(otherwise)` if `observed` is empty.
-fn require_any(observed: Vec<MeanSample>, otherwise: NoData) -> Observations {
-    if observed.is_empty() {
+/// Returns `Err(otherwise)` if `samples` is empty.
+fn require_any(samples: Vec<MeanSample>, otherwise: NoData) -> Observations {
+    if samples.is_empty() {
         Err(otherwise)
     } else {
-        Ok(observed)
+        Ok(samples)
     }
 }

@@ -141,6 +141,13 @@ struct StoredFeature {
     count: Count,
 }
 
+/// Where in a response a feature appears.
+#[derive(Clone, Copy, PartialEq)]
+enum Part {
+    Headers,
+    Body,
+}
+
 /// A response feature for a specific method and status.
 #[derive(Clone, Copy)]
 struct Feature<'a> {
@@ -170,8 +177,9 @@ impl Comparison for Responses {
 
         let evidence = self.evidence(context);
         let ranked = self.ranked_features();
-        let find =
-            |predicate: &dyn Fn(&Count) -> bool| ranked.iter().find(|each| predicate(each.count));
+        let find = |predicate: &dyn Fn(&Count) -> bool| {
+            ranked.iter().find(|feature| predicate(feature.count))
+        };
         let worse = match ranked.first() {
             Some(first) if evidence >= EVIDENCE_THRESHOLD => Some(first),
             _ => find(&|count| count.is_rare_and_worse(context)),
@@ -200,13 +208,13 @@ impl Comparison for Responses {
             .ranked_features()
             .into_iter()
             .take(STORED_MAX)
-            .map(|each| {
-                let mut count = each.count.clone();
+            .map(|feature| {
+                let mut count = feature.count.clone();
                 count.keep_worst(STORED_MAX);
                 StoredFeature {
-                    method: each.method.to_owned(),
-                    status: each.status.number(),
-                    name: each.name.to_owned(),
+                    method: feature.method.to_owned(),
+                    status: feature.status.number(),
+                    name: feature.name.to_owned(),
                     count,
                 }
             });
@@ -441,11 +449,11 @@ impl Kind {
         }
 
         // For body fields, only count samples whose body was inspected.
-        let add = |feature_count: &mut Count, is_field: bool, name: Option<&String>| {
+        let record = |feature_count: &mut Count, part: Part, name: Option<&String>| {
             let missing = samples.as_ref().map(|side| {
                 let rows = side
                     .rows()
-                    .filter(|(sample_key, _)| sample_key.has_fields || !is_field);
+                    .filter(|(sample_key, _)| sample_key.has_fields || part == Part::Headers);
                 tally_missing(rows, |sample_key| {
                     name.is_some_and(|name| sample_key.missing_features.contains(name))
                 })
@@ -463,10 +471,15 @@ impl Kind {
             totals
         };
 
-        add(&mut self.never_missing, false, None);
-        add(&mut self.never_missing_field, true, None);
+        record(&mut self.never_missing, Part::Headers, None);
+        record(&mut self.never_missing_field, Part::Body, None);
         for (name, feature_count) in &mut self.features {
-            let totals = add(feature_count, is_field(name), Some(name));
+            let part = if is_field(name) {
+                Part::Body
+            } else {
+                Part::Headers
+            };
+            let totals = record(feature_count, part, Some(name));
             let recent = self.recent.entry(name.clone()).or_default();
             *recent = Sides::from_fn(|side| recent[side] * RECENT_DECAY + totals[side]);
         }

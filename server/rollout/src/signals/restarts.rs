@@ -72,13 +72,15 @@ impl Comparison for Restarts {
         };
 
         let instances = self.instances.map(|count| count as f64);
-        let fraction =
+        let canary_fraction =
             (instances.canary / (instances.canary + instances.control)).max(EVENT_FRACTION_MIN);
-        let expected = f64::from(count_events(&control)) * fraction / (1.0 - fraction);
+        let canary_events = count_events(&canary);
+        let control_events = count_events(&control);
+        let expected = f64::from(control_events) * canary_fraction / (1.0 - canary_fraction);
 
         let window = step::interval(&context.rollout.plan) * LONG_WINDOW;
-        let is_excessive = count_events(&canary) >= EVENTS_MIN
-            && f64::from(count_events(&canary)) > f64::from(EVENTS_MIN) * expected
+        let is_excessive = canary_events >= EVENTS_MIN
+            && f64::from(canary_events) > f64::from(EVENTS_MIN) * expected
             && context.now.abs_diff(last.exit.at) < window;
 
         let counted_restarts = if instances.canary > 1.0 {
@@ -91,8 +93,8 @@ impl Comparison for Restarts {
         // Ignore the first event, since a single restart doesn't indicate a bad release.
         let counted_events = (count_events(&counted_restarts) - 1).max(0);
         let likelihood_ratio = ALTERNATIVE_RATIO.powi(counted_events)
-            / (ALTERNATIVE_RATIO * fraction + 1.0 - fraction)
-                .powi(counted_events + count_events(&control));
+            / (ALTERNATIVE_RATIO * canary_fraction + 1.0 - canary_fraction)
+                .powi(counted_events + control_events);
         let evidence = likelihood_ratio * self.weight / context.rollout.canaries.len() as f64;
 
         let classification = if evidence >= EVIDENCE_THRESHOLD {
@@ -111,7 +113,10 @@ impl Comparison for Restarts {
         Assessment {
             metrics,
             evidence,
-            ..Assessment::new(classification, finding(context, &canary, control.len()))
+            ..Assessment::new(
+                classification,
+                build_finding(context, &canary, control.len()),
+            )
         }
     }
 }
@@ -145,9 +150,9 @@ fn without_outlier<'a>(restarts: &[&'a Restart]) -> Vec<&'a Restart> {
     let next_worst = sorted.into_iter().nth_back(1).unwrap_or(0);
 
     let counted = restarts.iter().copied().filter(|restart| {
-        let left = counts.entry(&restart.instance).or_insert(1);
-        *left -= 1;
-        *left < next_worst
+        let later_restarts = counts.entry(&restart.instance).or_insert(1);
+        *later_restarts -= 1;
+        *later_restarts < next_worst
     });
     counted.collect()
 }
@@ -160,7 +165,7 @@ fn count_by_instance<'a>(restarts: &[&'a Restart]) -> BTreeMap<&'a InstanceId, u
     counts
 }
 
-fn finding(context: &Context<'_>, canary: &[&Restart], control_restarts: usize) -> Finding {
+fn build_finding(context: &Context<'_>, canary: &[&Restart], control_restarts: usize) -> Finding {
     let problem = context
         .instances
         .canary

@@ -167,7 +167,8 @@ impl Rule {
             // Missing series read as 0, so two zeros may mean that there is no data. If the
             // caveat's classification is `Skipped`, skip the comparison instead of passing it.
             let has_no_data = values == Sides::default() && *highest == Classification::Skipped;
-            if exceeds_threshold && classification >= *highest || has_no_data {
+            let is_capped = exceeds_threshold && classification >= *highest;
+            if is_capped || has_no_data {
                 classification = *highest;
                 caveat = Some(reason.clone());
             }
@@ -198,7 +199,7 @@ impl Rule {
         let observations: Vec<_> = measurements
             .observations(self.threshold_for(values))
             .into_iter()
-            .map(|each| self.higher_is_worse(each))
+            .map(|observation| self.higher_is_worse(observation))
             .collect();
         let p_value = sign_test::p_value(&observations);
         let SignificanceLevels {
@@ -246,10 +247,10 @@ impl Rule {
 
     /// Returns whether the regression has persisted after warm-up without improving.
     fn is_sustained(&self, context: &Context<'_>, measurements: &impl Measurements) -> bool {
-        let minutes = measurements
+        let periods = measurements
             .values(0..TREND)
             .zip(measurements.values(TREND..2 * TREND));
-        minutes.is_some_and(|(last, before)| {
+        periods.is_some_and(|(last, before)| {
             self.exceeds_threshold(last)
                 && warm_up::has_ended(
                     &context.clock,
@@ -334,7 +335,7 @@ impl Series {
         let segments: BTreeSet<&Segment> = self
             .window
             .iter()
-            .flat_map(|(_, each)| each.without.keys())
+            .flat_map(|(_, observation)| observation.without.keys())
             .collect();
         let ratio = |view: &View<'_>| {
             let values = view
@@ -415,7 +416,12 @@ impl Measurements for View<'_> {
         self.series
             .window
             .iter()
-            .filter_map(|(_, each)| each.tallies_without(self.without).map(Tally::mean).both())
+            .filter_map(|(_, observation)| {
+                observation
+                    .tallies_without(self.without)
+                    .map(Tally::mean)
+                    .both()
+            })
             .collect()
     }
 }

@@ -50,8 +50,10 @@ pub(super) fn in_flight(
     open.control = (open.control + 1.0) * scale + context.preexisting_streams;
 
     // In-flight requests grow in proportion to latency, so allow at least the plan's latency ratio.
-    let slower = settings_for(&context.rollout.plan, LATENCY).threshold.ratio;
-    let threshold = settings.threshold.at_least(Threshold::new(slower, 0.0));
+    let latency_ratio = settings_for(&context.rollout.plan, LATENCY).threshold.ratio;
+    let threshold = settings
+        .threshold
+        .at_least(Threshold::new(latency_ratio, 0.0));
     Ok(vec![MeanSample {
         rule: Rule::new(
             "in-flight requests",
@@ -70,9 +72,8 @@ pub(super) fn size(
     settings: &Settings,
 ) -> Result<Vec<MeanSample>, NoData> {
     let Sides { canary, control } = interval.sides.as_ref().map(|sample| &sample.table);
-    if context.origin != Origin::Callers
-        || interval.sides.control.load.requests > 0 && control.requests() == 0
-    {
+    let lacks_methods = interval.sides.control.load.requests > 0 && control.requests() == 0;
+    if context.origin != Origin::Callers || lacks_methods {
         return Err(NoData::NoSizeReports);
     }
 
@@ -89,7 +90,7 @@ pub(super) fn size(
         compressed.any(|name| name == method || method == OTHER)
     };
 
-    let observed = methods.into_iter().map(|method| MeanSample {
+    let samples = methods.into_iter().map(|method| MeanSample {
         rule: Rule {
             must_not_fall: true,
             scope: Scope::Method,
@@ -104,7 +105,7 @@ pub(super) fn size(
         },
         sides: Sides::new(canary, control).map(|table| response_bytes(table.rows_for(method))),
     });
-    Ok(observed.collect())
+    Ok(samples.collect())
 }
 
 /// Tallies the size of OK responses, in bytes.

@@ -31,8 +31,8 @@ pub(crate) struct Outliers(BTreeMap<InstanceId, Window<PeerComparison>>);
 /// Fault tallies for an instance and its peers over the same period.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PeerComparison {
-    pub(crate) own: Tally,
-    pub(crate) others: Tally,
+    pub(crate) instance: Tally,
+    pub(crate) peers: Tally,
 }
 
 impl Outliers {
@@ -43,23 +43,25 @@ impl Outliers {
     pub(crate) fn record(&mut self, faults: &Breakdown, unattributed: f64, ready: &[&Instance]) {
         let mut earlier_windows = std::mem::take(&mut self.0);
         for id in ready.iter().map(|instance| instance.id()) {
-            let named = faults.segments.get(&instance_segment(id)).copied();
-            let own =
-                named.unwrap_or_default() + Tally::new(0.0, unattributed / ready.len() as f64);
+            let attributed = faults.segments.get(&instance_segment(id)).copied();
+            let instance =
+                attributed.unwrap_or_default() + Tally::new(0.0, unattributed / ready.len() as f64);
 
             // Start tracking an instance on its first fault, if there is room.
             let mut window = match earlier_windows.remove(id) {
                 Some(window) => window,
-                None if own.total > 0.0 && self.0.len() < SEGMENTS_MAX => Window::new(LONG_WINDOW),
+                None if instance.total > 0.0 && self.0.len() < SEGMENTS_MAX => {
+                    Window::new(LONG_WINDOW)
+                }
                 None => continue,
             };
 
-            if own.requests > 0.0 {
-                let others = faults.all - own;
-                window.push(PeerComparison { own, others });
+            if instance.requests > 0.0 {
+                let peers = faults.all - instance;
+                window.push(PeerComparison { instance, peers });
             }
             // Stop tracking an instance once its last fault leaves the window.
-            if window.iter().any(|interval| interval.own.total > 0.0) {
+            if window.iter().any(|interval| interval.instance.total > 0.0) {
                 self.0.insert(id.clone(), window);
             }
         }
@@ -72,13 +74,14 @@ impl Outliers {
     /// it's never a candidate.
     pub(crate) fn candidates(&self) -> impl Iterator<Item = &InstanceId> {
         self.0.iter().filter_map(|(id, window)| {
-            let PeerComparison { own, others } = sum(window.last(MINUTE).copied());
-            let threshold = FAULT_ALARM_THRESHOLD.above(others.mean().unwrap_or(0.0));
+            let PeerComparison { instance, peers } = sum(window.last(MINUTE).copied());
+            let threshold = FAULT_ALARM_THRESHOLD.above(peers.mean().unwrap_or(0.0));
             let solo_intervals = window
                 .last(SETTLING)
-                .filter(|each| each.others.requests == 0.0);
+                .filter(|interval| interval.peers.requests == 0.0);
             let is_solo = solo_intervals.count() == SETTLING as usize;
-            (own.total >= FAULTS_MIN && own.mean()? > threshold && !is_solo).then_some(id)
+            let is_faulty = instance.total >= FAULTS_MIN && instance.mean()? > threshold;
+            (is_faulty && !is_solo).then_some(id)
         })
     }
 
@@ -91,16 +94,18 @@ impl Outliers {
                 .0
                 .get(id)?
                 .iter()
-                .map(|PeerComparison { own, others }| {
-                    let requests = own.requests.min(others.requests);
-                    let own = own.scaled_to(requests);
-                    let others = others.scaled_to(requests);
-                    PeerComparison { own, others }
+                .map(|PeerComparison { instance, peers }| {
+                    let requests = instance.requests.min(peers.requests);
+                    let instance = instance.scaled_to(requests);
+                    let peers = peers.scaled_to(requests);
+                    PeerComparison { instance, peers }
                 });
-            let compared = sum(matched);
-            let own = compared.own.to_rate();
-            let others = compared.others.to_rate();
-            own.is_significantly_above(others).then_some((id, compared))
+            let totals = sum(matched);
+            let instance = totals.instance.to_rate();
+            let peers = totals.peers.to_rate();
+            instance
+                .is_significantly_above(peers)
+                .then_some((id, totals))
         })
     }
 
@@ -120,15 +125,15 @@ impl Outliers {
     /// instance. Ejected peers may have almost none.
     fn peers_have_traffic(&self, id: &InstanceId) -> bool {
         self.0.get(id).is_some_and(|window| {
-            let PeerComparison { own, others } = sum(window.last(MINUTE / 4).copied());
-            others.requests >= PEER_TRAFFIC_RATIO_MIN * own.requests
+            let PeerComparison { instance, peers } = sum(window.last(MINUTE / 4).copied());
+            peers.requests >= PEER_TRAFFIC_RATIO_MIN * instance.requests
         })
     }
 }
 
 fn sum(intervals: impl Iterator<Item = PeerComparison>) -> PeerComparison {
     intervals.fold(PeerComparison::default(), |sum, interval| PeerComparison {
-        own: sum.own + interval.own,
-        others: sum.others + interval.others,
+        instance: sum.instance + interval.instance,
+        peers: sum.peers + interval.peers,
     })
 }

@@ -143,7 +143,7 @@ impl SequentialTest {
         for (segment, _) in canary
             .segments
             .iter()
-            .filter(|(_, segment)| segment.total > 0.0)
+            .filter(|(_, faults)| faults.total > 0.0)
         {
             let overall = &self.overall;
             self.without
@@ -181,9 +181,10 @@ impl SequentialTest {
     /// A segment that has had all traffic for several minutes represents the whole release, so it
     /// isn't excluded.
     pub(crate) fn evidence(&self) -> f64 {
-        let rests = self.without.values().filter(|rest| rest.idle <= SETTLING);
-        rests
-            .map(|rest| LEAVE_ONE_OUT_FACTOR * rest.evidence())
+        self.without
+            .values()
+            .filter(|wealth| wealth.idle <= SETTLING)
+            .map(|wealth| LEAVE_ONE_OUT_FACTOR * wealth.evidence())
             .fold(self.overall.evidence(), f64::min)
     }
 

@@ -28,8 +28,24 @@ struct CacheEntry {
     queried_at: Duration,
     /// The oldest revision that may be cached.
     confirmed: u64,
-    /// The next revision to confirm, and the time by which all older responses will have expired.
-    pending: Option<(u64, Duration)>,
+    /// The next revision to confirm.
+    pending: Option<PendingRevision>,
+}
+
+#[derive(Debug)]
+struct PendingRevision {
+    revision: u64,
+    /// The time by which all older responses will have expired.
+    due_at: Duration,
+}
+
+/// Which of a service's responses have expired.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Expired {
+    /// Those older than this revision.
+    Before(u64),
+    /// All of them, so the service is no longer tracked.
+    All,
 }
 
 impl CachedResponses {
@@ -76,28 +92,30 @@ impl CachedResponses {
 
     /// Expires old responses and returns the services whose oldest cached revision has changed.
     ///
-    /// Each service is paired with that revision, or with `None` if all of its responses have
-    /// expired. `latest` looks up a service's current revision.
+    /// `latest` looks up a service's current revision.
     pub fn expire(
         &mut self,
         now: Duration,
         latest: impl Fn(&ServiceName) -> u64,
-    ) -> Vec<(ServiceName, Option<u64>)> {
+    ) -> Vec<(ServiceName, Expired)> {
         let mut expired = Vec::new();
         self.services.retain(|service, cached| {
-            if let Some((revision, _)) = cached.pending.take_if(|(_, until)| *until <= now) {
-                cached.confirmed = revision;
-                expired.push((service.clone(), Some(revision)));
+            if let Some(pending) = cached.pending.take_if(|pending| pending.due_at <= now) {
+                cached.confirmed = pending.revision;
+                expired.push((service.clone(), Expired::Before(pending.revision)));
             }
 
-            let latest = latest(service);
-            if cached.pending.is_none() && latest > cached.confirmed {
-                cached.pending = Some((latest, now + CACHE_LIFETIME));
+            let revision = latest(service);
+            if cached.pending.is_none() && revision > cached.confirmed {
+                cached.pending = Some(PendingRevision {
+                    revision,
+                    due_at: now + CACHE_LIFETIME,
+                });
             }
 
             let is_cached = now < cached.queried_at + CACHE_LIFETIME;
             if !is_cached {
-                expired.push((service.clone(), None));
+                expired.push((service.clone(), Expired::All));
             }
             is_cached
         });
@@ -129,9 +147,9 @@ mod tests {
         assert_eq!(cached.expire(at(4_000), |_| 8), []);
         assert!(!cached.record_response(at(5_000), &catalog, &records(8)));
         assert_eq!(cached.expire(at(9_499), |_| 8), []);
-        let confirmed = [(catalog.clone(), Some(8))];
+        let confirmed = [(catalog.clone(), Expired::Before(8))];
         assert_eq!(cached.expire(at(9_500), |_| 8), confirmed);
-        assert_eq!(cached.expire(at(10_500), |_| 8), [(catalog, None)]);
+        assert_eq!(cached.expire(at(10_500), |_| 8), [(catalog, Expired::All)]);
         assert!(cached.is_empty());
     }
 
@@ -145,7 +163,12 @@ mod tests {
             cached.record_response(now, &catalog, &records(revision));
             confirmed.extend(cached.expire(now, |_| revision));
         }
-        let revisions = confirmed.into_iter().filter_map(|(_, revision)| revision);
+        let revisions = confirmed
+            .into_iter()
+            .filter_map(|(_, expired)| match expired {
+                Expired::Before(revision) => Some(revision),
+                Expired::All => None,
+            });
         assert_eq!(revisions.collect::<Vec<_>>(), [2, 552, 1_102]);
     }
 }

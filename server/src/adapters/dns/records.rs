@@ -26,11 +26,18 @@ pub struct ServiceRecords {
 struct Group {
     name: GroupName,
     weight: u64,
-    /// Unique addresses, each paired with the total capacity of the instances that share it.
-    v4: Vec<(IpAddr, u64)>,
-    v6: Vec<(IpAddr, u64)>,
+    v4: Vec<Host>,
+    v6: Vec<Host>,
     /// The instances that may appear in SRV responses.
     candidates: Vec<Candidate>,
+}
+
+/// A unique address within a group.
+#[derive(Debug)]
+struct Host {
+    address: IpAddr,
+    /// The total capacity of the instances that share the address.
+    capacity: u64,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -52,17 +59,18 @@ impl ServiceRecords {
     }
 
     /// Returns whether the service has this group, ignoring case.
-    pub fn has_group(&self, group: &GroupName) -> bool {
+    pub fn has_group(&self, name: &GroupName) -> bool {
         self.groups
             .iter()
-            .any(|known| known.name.eq_ignore_case(group))
+            .any(|group| group.name.eq_ignore_case(name))
     }
 
-    /// Returns whether any group name is a subdomain of `group`, as `v1.2` is of `2`. Ignores case.
-    pub fn has_subdomain(&self, group: &GroupName) -> bool {
-        let suffix = format!(".{group}").to_ascii_lowercase();
-        let has_suffix = |name: &GroupName| name.as_str().to_ascii_lowercase().ends_with(&suffix);
-        self.groups.iter().any(|known| has_suffix(&known.name))
+    /// Returns whether any group name is a subdomain of `name`, as `v1.2` is of `2`. Ignores case.
+    pub fn has_subdomain(&self, name: &GroupName) -> bool {
+        let suffix = format!(".{name}").to_ascii_lowercase();
+        let has_suffix =
+            |group: &Group| group.name.as_str().to_ascii_lowercase().ends_with(&suffix);
+        self.groups.iter().any(has_suffix)
     }
 
     /// Returns a random sample of one group's addresses.
@@ -75,7 +83,7 @@ impl ServiceRecords {
         family: Family,
         rng: &mut impl Rng,
     ) -> Vec<IpAddr> {
-        let weight = |group: &Group| match group.addresses(family) {
+        let weight = |group: &Group| match group.hosts(family) {
             [] => 0,
             _ => group.weight_for(group_filter),
         };
@@ -85,14 +93,14 @@ impl ServiceRecords {
             return Vec::new();
         };
 
-        let addresses = group.addresses(family);
-        let first = addresses
-            .choose_weighted(rng, |(_, capacity)| *capacity)
-            .map(|(address, _)| *address)
+        let hosts = group.hosts(family);
+        let first = hosts
+            .choose_weighted(rng, |host| host.capacity)
+            .map(|host| host.address)
             .ok();
-        let others = addresses
+        let others = hosts
             .sample(rng, ADDRESSES_MAX)
-            .map(|(address, _)| *address)
+            .map(|host| host.address)
             .filter(|address| Some(*address) != first);
         first
             .into_iter()
@@ -128,16 +136,17 @@ impl Group {
             }
         }
 
+        let to_host = |(address, capacity)| Host { address, capacity };
         Group {
             name: covered.name.clone(),
             weight: u64::from(covered.weight),
-            v4: v4.into_iter().collect(),
-            v6: v6.into_iter().collect(),
+            v4: v4.into_iter().map(to_host).collect(),
+            v6: v6.into_iter().map(to_host).collect(),
             candidates,
         }
     }
 
-    fn addresses(&self, family: Family) -> &[(IpAddr, u64)] {
+    fn hosts(&self, family: Family) -> &[Host] {
         match family {
             Family::V4 => &self.v4,
             Family::V6 => &self.v6,

@@ -43,7 +43,7 @@ pub struct Zone {
 }
 
 /// The service or group that a query name resolves to.
-struct Match {
+struct Subject {
     records: Arc<ServiceRecords>,
     group: Option<GroupName>,
 }
@@ -85,11 +85,12 @@ impl Zone {
                 _ => address_data(self.address, record_type),
             }),
             Query::Address(address) => respond(address_data(Some(address), record_type)),
-            Query::Service(lookup) => match find_service(&lookup, find) {
-                Ok(found) if record_type == RecordType::SRV => {
-                    self.srv_response(name, found.records.targets(found.group.as_ref(), recipient))
-                }
-                Ok(found) => self.address_response(name, record_type, &lookup, &found, rng),
+            Query::Service(query) => match find_service(&query, find) {
+                Ok(subject) if record_type == RecordType::SRV => self.srv_response(
+                    name,
+                    subject.records.targets(subject.group.as_ref(), recipient),
+                ),
+                Ok(subject) => self.address_response(name, record_type, &query, &subject, rng),
                 Err(code) => self.negative_response(code),
             },
         }
@@ -99,11 +100,11 @@ impl Zone {
         &self,
         name: &Name,
         record_type: RecordType,
-        lookup: &ServiceQuery,
-        found: &Match,
+        query: &ServiceQuery,
+        subject: &Subject,
         rng: &mut impl Rng,
     ) -> Response {
-        let group = found.group.as_ref();
+        let group = subject.group.as_ref();
         let family = match record_type {
             RecordType::A => Family::V4,
             RecordType::AAAA => Family::V6,
@@ -114,11 +115,11 @@ impl Zone {
             _ => return self.negative_response(ResponseCode::NoError),
         };
 
-        if lookup.has_protocol {
+        if query.has_protocol {
             return self.negative_response(ResponseCode::NoError);
         }
 
-        let addresses = found.records.addresses(group, family, rng);
+        let addresses = subject.records.addresses(group, family, rng);
         self.respond(name, addresses.into_iter().map(RData::from).collect())
     }
 
@@ -179,10 +180,10 @@ impl Zone {
 
 /// Resolves a query to a service or group, or returns the code for a negative response.
 fn find_service(
-    lookup: &ServiceQuery,
+    query: &ServiceQuery,
     find: impl Fn(&ServiceName) -> Option<Arc<ServiceRecords>>,
-) -> Result<Match, ResponseCode> {
-    let (service, group) = lookup.parse().ok_or(ResponseCode::NXDomain)?;
+) -> Result<Subject, ResponseCode> {
+    let (service, group) = query.parse().ok_or(ResponseCode::NXDomain)?;
     let records = find(&service).ok_or(ResponseCode::NXDomain)?;
     match group {
         // If `v1.2.catalog` exists, then `2.catalog` is an empty non-terminal and must get NODATA
@@ -194,7 +195,7 @@ fn find_service(
                 Err(ResponseCode::NXDomain)
             }
         }
-        group => Ok(Match { records, group }),
+        group => Ok(Subject { records, group }),
     }
 }
 

@@ -17,7 +17,7 @@ use tracing::info;
 use trimtab_proto::v1::CallerProfile;
 use trimtab_registry::name::ServiceName;
 
-use crate::adapters::dns::cached_responses::{CachedResponses, TTL};
+use crate::adapters::dns::cached_responses::{CachedResponses, Expired, TTL};
 use crate::adapters::dns::records::ServiceRecords;
 use crate::adapters::dns::response::{Response, Zone};
 use crate::adapters::dns::srv::Recipient;
@@ -127,10 +127,10 @@ impl Handler {
     fn look_up_and_subscribe(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
         let latest = self.latest_records(service)?;
         let mut resolvers = self.resolvers();
-        if !resolvers
+        let is_new_service = resolvers
             .cached
-            .record_response(self.now(), service, &latest)
-        {
+            .record_response(self.now(), service, &latest);
+        if !is_new_service {
             return Some(latest);
         }
 
@@ -199,10 +199,10 @@ impl Handler {
             Some(published) => published.view.revision.0,
             None => views.revision(),
         };
-        for (service, confirmed) in resolvers.cached.expire(self.now(), latest) {
-            match confirmed {
-                Some(revision) => callers.confirm(connection, &service, revision),
-                None => callers.unsubscribe(connection, &service),
+        for (service, expired) in resolvers.cached.expire(self.now(), latest) {
+            match expired {
+                Expired::Before(revision) => callers.confirm(connection, &service, revision),
+                Expired::All => callers.unsubscribe(connection, &service),
             }
         }
 
@@ -280,7 +280,7 @@ impl Handler {
         };
         let request =
             decoded.unwrap_or_else(|| Message::new(header.id, header.message_type, header.op_code));
-        let size_max = size_max(&request);
+        let bytes_max = size_max(&request);
 
         let mut message = Message::response(header.id, header.op_code);
         message.metadata = Metadata::response_from_request(&header);
@@ -294,7 +294,7 @@ impl Handler {
         let bytes_without_records = message.to_vec().ok()?.len();
         let recipient = Recipient {
             address: from,
-            bytes_available: usize::from(size_max).saturating_sub(bytes_without_records),
+            bytes_available: usize::from(bytes_max).saturating_sub(bytes_without_records),
         };
 
         let response = self.respond(&request, recipient);
@@ -318,7 +318,7 @@ impl Handler {
         // The encoder omits any additional records that don't fit.
         let mut bytes = Vec::new();
         let mut encoder = BinEncoder::new(&mut bytes);
-        encoder.set_max_size(size_max);
+        encoder.set_max_size(bytes_max);
         message.emit(&mut encoder).ok()?;
         encoder.trim();
         Some(bytes)

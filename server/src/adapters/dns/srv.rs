@@ -72,6 +72,12 @@ struct Allocation<'a> {
     count: usize,
 }
 
+/// A group's weight and the instances chosen to represent it.
+struct ChosenGroup<'a> {
+    weight: f64,
+    members: Vec<&'a Candidate>,
+}
+
 /// Selects the SRV records for `recipient`, given each group's weight and instances.
 pub(super) fn select<'a>(
     groups: impl Iterator<Item = (u64, &'a [Candidate])>,
@@ -87,12 +93,12 @@ pub(super) fn select<'a>(
         .collect();
 
     let candidates = || groups.iter().flat_map(|group| group.candidates);
-    let largest = candidates().map(|candidate| candidate.record_bytes).max();
+    let record_bytes_max = candidates().map(|candidate| candidate.record_bytes).max();
     let desired = candidates().count().min(TARGETS_MAX);
-    let count = desired.min(recipient.bytes_available / largest.unwrap_or(RECORD_BYTES));
+    let count = desired.min(recipient.bytes_available / record_bytes_max.unwrap_or(RECORD_BYTES));
     allocate(&mut groups, count);
 
-    let client = match recipient.address.to_canonical() {
+    let client_hash = match recipient.address.to_canonical() {
         IpAddr::V4(address) => xxh3_64(&address.octets()),
         IpAddr::V6(address) => xxh3_64(&address.octets()),
     };
@@ -100,7 +106,10 @@ pub(super) fn select<'a>(
     let chosen: Vec<_> = groups
         .iter()
         .filter(|group| group.count > 0)
-        .map(|group| (group.weight as f64, group.choose(client)))
+        .map(|group| ChosenGroup {
+            weight: group.weight as f64,
+            members: group.choose(client_hash),
+        })
         .collect();
     Selection {
         targets: assign_weights(&chosen),
@@ -129,13 +138,13 @@ fn allocate(groups: &mut [Allocation<'_>], count: usize) {
 }
 
 /// Distributes each group's weight among its selected instances in proportion to capacity.
-fn assign_weights(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
+fn assign_weights(groups: &[ChosenGroup<'_>]) -> Vec<(Target, u16)> {
     // Compute exact weights first, to find the factor that scales the largest to `WEIGHT_MAX`.
     // Instances with the same address share a record, so their weights are summed.
     let mut exact: BTreeMap<&Target, f64> = BTreeMap::new();
-    for (weight, chosen) in groups {
-        let per_capacity = weight / total_capacity(chosen) as f64;
-        for candidate in chosen {
+    for ChosenGroup { weight, members } in groups {
+        let per_capacity = weight / total_capacity(members) as f64;
+        for candidate in members {
             *exact.entry(&candidate.target).or_default() +=
                 per_capacity * candidate.capacity as f64;
         }
@@ -143,20 +152,20 @@ fn assign_weights(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
     let scale = WEIGHT_MAX as f64 / exact.into_values().fold(0.0, f64::max);
 
     let mut weights: BTreeMap<&Target, u64> = BTreeMap::new();
-    for (weight, chosen) in groups {
+    for ChosenGroup { weight, members } in groups {
         let weight = (weight * scale).round() as u64;
-        let total = total_capacity(chosen);
+        let total = total_capacity(members);
         // Round the running total rather than each instance's weight, so that the results still add
         // up to the group's weight.
         let up_to = |capacity: u64| {
             let rounded = (capacity * weight / total).next_multiple_of(WEIGHT_STEP);
             rounded.min(weight)
         };
-        let mut before = 0;
-        for candidate in chosen {
-            let part = up_to(before + candidate.capacity) - up_to(before);
+        let mut capacity_before = 0;
+        for candidate in members {
+            let part = up_to(capacity_before + candidate.capacity) - up_to(capacity_before);
             *weights.entry(&candidate.target).or_default() += part;
-            before += candidate.capacity;
+            capacity_before += candidate.capacity;
         }
     }
 
@@ -174,9 +183,9 @@ fn total_capacity(candidates: &[&Candidate]) -> u64 {
 impl<'a> Allocation<'a> {
     /// Picks instances for a client using rendezvous hashing, so that adding or removing an
     /// instance changes at most one pick.
-    fn choose(&self, client: u64) -> Vec<&'a Candidate> {
+    fn choose(&self, client_hash: u64) -> Vec<&'a Candidate> {
         let rank = |candidate: &Candidate| {
-            xxh3_64_with_seed(&candidate.address_hash.to_le_bytes(), client)
+            xxh3_64_with_seed(&candidate.address_hash.to_le_bytes(), client_hash)
         };
         let mut ranked: Vec<_> = self
             .candidates

@@ -72,8 +72,13 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
 /// Each service's imported instances, sorted by ID. Only instances that are UP are imported.
 pub(super) type Imported = BTreeMap<ServiceName, Vec<Arc<InstanceInfo>>>;
 
-/// A service name and a Eureka instance ID.
-type Key = (ServiceName, String);
+/// Identifies an instance on the upstream server.
+#[derive(Debug, Eq, Hash, PartialEq)]
+struct Key {
+    service: ServiceName,
+    /// The ID as Eureka knows it, before sanitization.
+    original_id: String,
+}
 
 /// The kind of client request that is being forwarded upstream.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -108,6 +113,17 @@ pub(super) struct Upstream {
     /// The base URL, with any credentials removed.
     url: String,
     authorization: Option<String>,
+}
+
+/// An unexpected response from the upstream server.
+#[derive(Debug, thiserror::Error)]
+enum UpstreamError {
+    #[error("{method} returned {status}")]
+    Status { method: Method, status: StatusCode },
+    #[error("GET returned 404 Not Found; check the URL, which usually ends with /eureka")]
+    ListNotFound,
+    #[error("server lists {current} instances, down from {previous}, and may have restarted")]
+    ListShrank { current: usize, previous: usize },
 }
 
 impl Bridge {
@@ -152,11 +168,11 @@ impl Bridge {
     ///
     /// If the queue is full, the update is dropped and the next poll raises an alarm.
     pub(super) fn forward(&self, kind: Forward, service: &ServiceName, id: &str) {
-        if self
-            .queue
-            .try_send((kind, (service.clone(), id.to_owned())))
-            .is_err()
-        {
+        let key = Key {
+            service: service.clone(),
+            original_id: id.to_owned(),
+        };
+        if self.queue.try_send((kind, key)).is_err() {
             self.write_error.store(Some(Arc::new(
                 "write queue is full because the server is responding too slowly".to_owned(),
             )));
@@ -172,19 +188,24 @@ impl Bridge {
     /// Sends an instance's state upstream. The state is read at send time, so queue order doesn't
     /// matter.
     async fn write(&self, kind: Forward, key: Key) -> Result<(), BoxError> {
-        let (service, original_id) = &key;
+        let Key {
+            service,
+            original_id,
+        } = &key;
         let id = mapping::instance_id(original_id)?;
         let app = service.as_str().to_ascii_uppercase();
         let path = format!("{app}/{}", utf8_percent_encode(original_id, ESCAPED));
 
-        let found = self
+        let registered = self
             .components
             .cluster
             .raft
             .registry()
             .service(service)
-            .and_then(|found| found.instance(&id).cloned());
-        let Some(mut instance) = found.map(|found| mapping::to_info(service, &found)) else {
+            .and_then(|service| service.instance(&id).cloned());
+        let Some(mut instance) =
+            registered.map(|registered| mapping::to_info(service, &registered))
+        else {
             self.upstream
                 .send(Method::DELETE, &path, String::new())
                 .await?;
@@ -223,7 +244,11 @@ impl Bridge {
         let body = serde_json::to_string(&Envelope { instance })?;
         match self.upstream.send(Method::POST, &app, body).await? {
             Some(_) => Ok(()),
-            None => Err(format!("POST returned {}", StatusCode::NOT_FOUND).into()),
+            None => Err(UpstreamError::Status {
+                method: Method::POST,
+                status: StatusCode::NOT_FOUND,
+            }
+            .into()),
         }
     }
 
@@ -242,11 +267,11 @@ impl Bridge {
 
             let alarm = error.as_deref().map(|error| self.alarm(error));
 
-            let before = std::mem::replace(
+            let previous_alarm = std::mem::replace(
                 &mut self.components.instances.imported.lock().alarm,
                 alarm.clone(),
             );
-            if alarm.is_some() && alarm != before {
+            if alarm.is_some() && alarm != previous_alarm {
                 warn!(error, "failed to sync with the upstream Eureka server");
             }
 
@@ -268,19 +293,17 @@ impl Bridge {
     /// Fetches the upstream list and imports it, unless it looks incomplete.
     async fn poll(&self, last_accepted: &mut AcceptedList) -> Result<(), BoxError> {
         let body = self.upstream.send(Method::GET, "", String::new()).await?;
-        let body = body
-            .ok_or("GET returned 404 Not Found; check the URL, which usually ends with /eureka")?;
+        let body = body.ok_or(UpstreamError::ListNotFound)?;
         let listed = long_work::run(true, || parse_list(&body))?;
 
         // If the list has shrunk by more than half, the upstream server has probably restarted.
         // Keep the previous list until its instances have had time to re-register.
         if listed.len() * 2 < last_accepted.instances && last_accepted.at.elapsed() < REFILL_GRACE {
-            let message = format!(
-                "server lists {} instances, down from {}, and may have restarted",
-                listed.len(),
-                last_accepted.instances
-            );
-            return Err(message.into());
+            let error = UpstreamError::ListShrank {
+                current: listed.len(),
+                previous: last_accepted.instances,
+            };
+            return Err(error.into());
         }
         *last_accepted = AcceptedList {
             instances: listed.len(),
@@ -294,7 +317,7 @@ impl Bridge {
     /// Updates the imported instances and `forwarded_up` from an upstream list.
     fn import_list(&self, listed: Vec<InstanceInfo>) {
         let mut imported = Imported::new();
-        let mut up = HashSet::new();
+        let mut forwarded_up = HashSet::new();
         for mut info in listed {
             if info.status != InstanceStatus::Up {
                 continue;
@@ -304,7 +327,10 @@ impl Bridge {
             };
 
             if info.metadata.contains_key(FORWARDED_KEY) {
-                up.insert((service, info.instance_id));
+                forwarded_up.insert(Key {
+                    service,
+                    original_id: info.instance_id,
+                });
             } else if any_matches(&self.import, &service) && mapping::instance_id(info.id()).is_ok()
             {
                 info.metadata.remove(mapping::WEIGHT_KEY);
@@ -331,7 +357,7 @@ impl Bridge {
             .collect();
 
         self.imported.store(Some(Arc::new(imported)));
-        self.forwarded_up.store(Arc::new(up));
+        self.forwarded_up.store(Arc::new(forwarded_up));
     }
 }
 
@@ -427,7 +453,7 @@ impl Upstream {
 
         match head.status {
             StatusCode::NOT_FOUND => Ok(None),
-            status if !status.is_success() => Err(format!("{method} returned {status}").into()),
+            status if !status.is_success() => Err(UpstreamError::Status { method, status }.into()),
             _ if body.is_empty() || !head.headers.contains_key(CONTENT_ENCODING) => {
                 Ok(Some(body.into()))
             }

@@ -205,11 +205,16 @@ impl Caller {
             // - The client sent back that response's cookie, proving that the response arrived.
             // - The current response contains a list or delta. Its hash lets the client detect that
             //   its own list is out of sync.
-            if let (Some(sent), Some(_)) = (self.last_fetch.sent, fetch.sent)
+            if let Some(sent) = self.last_fetch.sent
                 && fetch.cookie_sequence == Some(sent.sequence)
+                && fetch.sent.is_some()
                 && self.pending.len() < PENDING_MAX
             {
-                let cached_until = self.fetched_at + CLIENT_CACHE_TTL * u32::from(fetch.has_cache);
+                let cached_until = if fetch.has_cache {
+                    self.fetched_at + CLIENT_CACHE_TTL
+                } else {
+                    self.fetched_at
+                };
                 self.pending.push_back(PendingRevision {
                     revision: sent.revision,
                     due_at: cached_until.max(now + RECONCILE_WINDOW),

@@ -17,6 +17,7 @@ use tokio::sync::Mutex;
 use tonic::Status;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Revision;
+use trimtab_registry::view::ServiceView;
 
 use super::acks::Acks;
 use super::bridge::{Bridge, Imported};
@@ -152,12 +153,14 @@ impl Feed {
             FetchTarget::Delta => Scope::Delta,
             FetchTarget::Application(_) | FetchTarget::Vip(_) => Scope::OneService,
         };
+
         let uses_cookie = format == Format::Json && scope != Scope::OneService;
         let request_cookie = if uses_cookie {
             Cookie::from_headers(headers)
         } else {
             None
         };
+
         let mut fetch = Fetch {
             host: client.address.ip().to_canonical(),
             scope,
@@ -169,14 +172,11 @@ impl Feed {
             sent: None,
             is_rejected: false,
         };
-        let accepts_gzip = headers
-            .get(ACCEPT_ENCODING)
-            .is_some_and(|value| value.to_str().is_ok_and(|value| value.contains("gzip")));
+        let accepts_gzip = accepts_gzip(headers);
 
-        let is_new = uses_cookie && !fetch.has_list() && product == SPRING_CLIENT;
-        let is_empty = !state.list.has_eureka_instances();
+        let is_new_client = uses_cookie && !fetch.has_list() && product == SPRING_CLIENT;
         let response = self
-            .require_usable_list(&fetch, &name, is_new, is_empty)
+            .require_usable_list(&state.list, &fetch, &name, is_new_client)
             .and_then(|()| state.respond(&mut fetch, target, format, accepts_gzip));
         fetch.is_rejected = response.is_err();
 
@@ -217,19 +217,17 @@ impl Feed {
     ///
     /// A rejected client keeps its current list and tries another replica.
     ///
-    /// `is_new` means that the client is known to have no list, so any list is an improvement.
-    /// `is_empty` means that this replica's list contains no instances registered through the
-    /// Eureka API.
+    /// `is_new_client` means that the client is known to have no list, so any list will do.
     fn require_usable_list(
         &self,
+        list: &List,
         fetch: &Fetch,
         name: &str,
-        is_new: bool,
-        is_empty: bool,
+        is_new_client: bool,
     ) -> Result<(), Status> {
         let components = &self.components;
         components.cluster.require_caught_up()?;
-        if is_new {
+        if is_new_client {
             return Ok(());
         }
 
@@ -252,7 +250,7 @@ impl Feed {
         }
         // On a fresh installation, clients have no earlier list to lose and needn't wait for the
         // warmup.
-        let may_be_incomplete = is_empty || self.warmup.has_existing_clients();
+        let may_be_incomplete = !list.has_eureka_instances() || self.warmup.has_existing_clients();
         if may_be_incomplete && self.warmup.is_active(components) {
             return reject(
                 "this cluster is new and is waiting up to a minute for instances to register",
@@ -300,14 +298,8 @@ impl Feed {
         for name in outdated {
             let view = registry.view(name);
             let imported = imported.get(name).map_or(&[][..], Vec::as_slice);
-            let is_listed = !imported.is_empty()
-                || view.as_ref().is_some_and(|view| {
-                    any_matches(&self.settings.export, name)
-                        || view
-                            .instances
-                            .iter()
-                            .any(|instance| is_eureka_instance(instance))
-                });
+            let is_listed =
+                !imported.is_empty() || view.as_ref().is_some_and(|view| self.should_list(view));
             state.list.set(
                 name,
                 is_listed.then(|| list::application(view.as_ref(), imported)),
@@ -324,6 +316,15 @@ impl Feed {
             self.acks
                 .set_listed(&self.components.callers.connected, self.audience, services);
         }
+    }
+
+    /// Returns whether a service is exported or has instances that registered through this API.
+    fn should_list(&self, view: &ServiceView) -> bool {
+        any_matches(&self.settings.export, &view.service)
+            || view
+                .instances
+                .iter()
+                .any(|instance| is_eureka_instance(instance))
     }
 
     fn can_read(&self, service: &ServiceName) -> bool {
@@ -390,9 +391,7 @@ impl State {
         };
         let body = match self.encoded.get(&key) {
             Some(body) => body.clone(),
-            None => {
-                long_work::run(is_large, || encode(&self.list, changes, format, uses_gzip))?.into()
-            }
+            None => long_work::run(is_large, || encode(&self.list, key))?.into(),
         };
 
         if changes.is_none() || self.encoded.len() < CACHED_DELTAS_MAX {
@@ -413,6 +412,12 @@ pub(super) fn document(
     let mut body = Vec::new();
     format.write(root, content, &mut body)?;
     Ok(([(CONTENT_TYPE, format.content_type())], body).into_response())
+}
+
+fn accepts_gzip(headers: &HeaderMap) -> bool {
+    headers
+        .get(ACCEPT_ENCODING)
+        .is_some_and(|value| value.to_str().is_ok_and(|value| value.contains("gzip")))
 }
 
 /// Returns the product name from `User-Agent`, such as `ReactorNetty`, or an empty string.
@@ -440,20 +445,15 @@ fn caller_name(client: &ClientConnection, product: &str) -> String {
     }
 }
 
-fn encode(
-    list: &List,
-    changes: Option<usize>,
-    format: Format,
-    uses_gzip: bool,
-) -> io::Result<Vec<u8>> {
-    let write = |output: &mut dyn Write| match (changes, format) {
+fn encode(list: &List, encoding: Encoding) -> io::Result<Vec<u8>> {
+    let write = |output: &mut dyn Write| match (encoding.changes, encoding.format) {
         (Some(count), _) => list.write_delta(count, output),
         (None, Format::Json) => list.write_full(output),
         (None, Format::Xml) => list.write_xml(output),
     };
 
     let mut body = Vec::new();
-    if uses_gzip {
+    if encoding.uses_gzip {
         let mut gzip = BufWriter::new(GzEncoder::new(&mut body, Compression::new(GZIP_LEVEL)));
         write(&mut gzip)?;
         gzip.into_inner()?.finish()?;

@@ -42,11 +42,11 @@ pub struct InstanceInfo {
     pub(super) status_page_url: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) health_check_url: Option<String>,
-    #[serde(skip_deserializing, serialize_with = "own_data_center")]
+    #[serde(skip_deserializing, serialize_with = "serialize_data_center")]
     pub(super) data_center_info: (),
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) lease_info: Option<LeaseInfo>,
-    #[serde(deserialize_with = "texts")]
+    #[serde(deserialize_with = "deserialize_metadata")]
     pub(super) metadata: BTreeMap<String, String>,
     /// Milliseconds since the Unix epoch. Spring sets this once, at process startup.
     #[serde(deserialize_with = "lenient")]
@@ -157,7 +157,9 @@ where
     }
 }
 
-fn texts<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<String, String>, D::Error> {
+fn deserialize_metadata<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<BTreeMap<String, String>, D::Error> {
     let pairs = Option::<BTreeMap<String, Value>>::deserialize(input)?.unwrap_or_default();
     // Java clients serialize an empty map with an `@class` key, which isn't real metadata.
     Ok(pairs
@@ -179,7 +181,7 @@ fn as_text<S: Serializer>(value: &bool, output: S) -> Result<S::Ok, S::Error> {
     output.collect_str(value)
 }
 
-fn own_data_center<S: Serializer>((): &(), output: S) -> Result<S::Ok, S::Error> {
+fn serialize_data_center<S: Serializer>((): &(), output: S) -> Result<S::Ok, S::Error> {
     output.collect_map([
         (
             "@class",

@@ -93,9 +93,12 @@ pub(super) fn application(
         None => groups.push((1, imported.collect())),
     }
 
-    let capacities: Vec<(u32, Vec<u32>)> = groups
+    let capacities: Vec<slots::Group> = groups
         .iter()
-        .map(|(weight, members)| (*weight, members.iter().map(Member::capacity).collect()))
+        .map(|(weight, members)| slots::Group {
+            weight: *weight,
+            capacities: members.iter().map(Member::capacity).collect(),
+        })
         .collect();
     let slots = slots::allocate(&capacities).into_iter().flatten();
     let members = groups.into_iter().flat_map(|(_, members)| members);
@@ -153,14 +156,15 @@ impl List {
         let mut old = self.applications.remove(service).unwrap_or_default();
         self.entries = self.entries - old.len() + new.as_ref().map_or(0, BTreeMap::len);
 
-        // As a side effect, the filter removes every ID it visits from `old`. Afterward, `old`
-        // contains only the deleted entries.
-        let changed: Vec<Arc<str>> = new
-            .iter()
-            .flatten()
-            .filter(|(id, entry)| old.remove(*id).as_ref() != Some(entry))
-            .map(|(id, _)| Arc::clone(id))
-            .collect();
+        let mut changed = Vec::new();
+        for (id, entry) in new.iter().flatten() {
+            let old_entry = old.remove(id);
+            if old_entry.as_ref() != Some(entry) {
+                changed.push(Arc::clone(id));
+            }
+        }
+
+        // Whatever remains in `old` has been deleted.
         for id in changed.into_iter().chain(old.into_keys()) {
             self.sequence += 1;
             self.changes.truncate(CHANGES_MAX - 1);
@@ -242,17 +246,17 @@ impl List {
             r#"{{"applications":{{"versions__delta":"1","apps__hashcode":"UNKNOWN_1_{up}","application":["#
         )?;
 
-        let mut current = String::new();
+        let mut current_app = String::new();
         for entry in entries.chain([self.marker(self.sequence, Action::Added)]) {
-            if entry.app == current {
+            if entry.app == current_app {
                 output.write_all(b",")?;
             } else {
-                let end = if current.is_empty() { "" } else { "]}," };
+                let end = if current_app.is_empty() { "" } else { "]}," };
                 // Service names never need JSON escaping.
                 write!(output, r#"{end}{{"name":"{}","instance":["#, entry.app)?;
             }
             output.write_all(&serde_json::to_vec(&entry)?)?;
-            current = entry.app;
+            current_app = entry.app;
         }
         output.write_all(b"]}]}}")
     }

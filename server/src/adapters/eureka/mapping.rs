@@ -156,9 +156,9 @@ pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
 pub fn to_info(service: &ServiceName, instance: &Instance) -> InstanceInfo {
     let stored = instance.metadata();
     let address = instance.address();
-    let (host, port) = address.as_str().rsplit_once(':').unwrap_or_default();
+    let (host, port_text) = address.as_str().rsplit_once(':').unwrap_or_default();
     let port = |is_enabled| Port {
-        number: port.parse().unwrap_or_default(),
+        number: port_text.parse().unwrap_or_default(),
         is_enabled,
     };
 
@@ -270,10 +270,10 @@ fn build_metadata<'a>(
             .map(|url| without_origin(url, &origin).to_owned())
     });
 
-    let has_other_ip = !["", &info.host_name].contains(&info.ip_addr.as_str());
+    let has_distinct_ip = !info.ip_addr.is_empty() && info.ip_addr != info.host_name;
     let required_entries = [
         (ID_KEY, Some(info.id().to_owned())),
-        (IP_KEY, has_other_ip.then(|| info.ip_addr.clone())),
+        (IP_KEY, has_distinct_ip.then(|| info.ip_addr.clone())),
         (
             SECURE_KEY,
             info.secure_port.is_enabled.then(|| true.to_string()),

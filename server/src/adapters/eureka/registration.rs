@@ -10,7 +10,7 @@ use trimtab_registry::command::{
 };
 use trimtab_registry::drain::Drain;
 use trimtab_registry::instance::{self, DeclaredStatus, Instance, LeaseKey};
-use trimtab_registry::name::{InstanceId, ServiceName};
+use trimtab_registry::name::{Address, InstanceId, ServiceName};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Actor, Author, Reason};
 use trimtab_registry::timestamp::Timestamp;
@@ -85,15 +85,15 @@ impl Target<'_> {
         components.cluster.raft.check_capacity(1)?;
         components.cluster.raft.read_barrier().await?;
 
-        let before = self.stored_instance();
-        self.check_conflicts(&command, before.as_deref())?;
+        let existing = self.stored_instance();
+        self.check_conflicts(&command, existing.as_deref())?;
         if let Some(keys) = command.instance.metadata.get(mapping::DROPPED_KEY) {
             warn!(service = %self.service, instance = %self.id, keys, "dropped invalid metadata from Eureka registration");
         }
 
-        let stored = before
+        let stored = existing
             .as_ref()
-            .map(|before| mapping::to_info(&self.service, before));
+            .map(|existing| mapping::to_info(&self.service, existing));
         let times = |info: &InstanceInfo| (info.last_updated_timestamp, info.last_dirty_timestamp);
         let is_stale = stored
             .as_ref()
@@ -111,12 +111,13 @@ impl Target<'_> {
 
         // A process that reports DOWN keeps its lease and is marked as draining below. Any other
         // request re-registers the instance.
-        let same_process = if is_same_process { before } else { None };
+        let same_process = if is_same_process { existing } else { None };
         let lease = match &same_process {
-            Some(before) if is_down(info.status) => before.lease,
+            Some(existing) if is_down(info.status) => existing.lease,
             _ => {
-                command.instance.first_lease =
-                    same_process.as_ref().map(|before| before.address_since());
+                command.instance.first_lease = same_process
+                    .as_ref()
+                    .map(|existing| existing.address_since());
                 command.known_route = self.guess_route(&command, info).map(Box::new);
                 self.grant_lease(command).await?
             }
@@ -205,20 +206,29 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// Drains or undrains the instance. A drain set by an operator can't be undone this way.
-    pub(super) async fn set_drained(&self, is_drained: bool) -> Result<(), Status> {
+    /// Drains the instance's current process, unless the instance is already drained.
+    pub(super) async fn drain(&self) -> Result<(), Status> {
         let instance = self.instance_to_change().await?;
-        let process = mapping::to_info(&self.service, &instance).last_updated_timestamp;
 
-        match (self.current_drain(), is_drained) {
-            (None, true) => {
-                self.adjust(Adjustment::DrainProcess(process), DRAIN_REASON)
-                    .await?
-            }
-            (Some(drain), false) if drain.process.is_some() => {
+        if self.current_drain().is_none() {
+            let process = mapping::to_info(&self.service, &instance).last_updated_timestamp;
+            self.adjust(Adjustment::DrainProcess(process), DRAIN_REASON)
+                .await?;
+        }
+
+        self.forward(Forward::Change);
+        Ok(())
+    }
+
+    /// Undrains the instance. A drain set by an operator can't be undone this way.
+    pub(super) async fn undrain(&self) -> Result<(), Status> {
+        self.instance_to_change().await?;
+
+        match self.current_drain() {
+            Some(drain) if drain.process.is_some() => {
                 self.adjust(Adjustment::Undrain, DRAIN_REASON).await?
             }
-            (Some(_), false) => {
+            Some(_) => {
                 let service = &self.service;
                 let id = &self.id;
                 return Err(Status::failed_precondition(format!(
@@ -226,7 +236,7 @@ impl Target<'_> {
                      undrain {service} {id}"
                 )));
             }
-            (None, false) | (Some(_), true) => {}
+            None => {}
         }
 
         self.forward(Forward::Change);
@@ -253,34 +263,37 @@ impl Target<'_> {
     }
 
     /// Rejects a registration that would replace an instance that the client doesn't own.
-    fn check_conflicts(&self, command: &Register, before: Option<&Instance>) -> Result<(), Status> {
+    fn check_conflicts(
+        &self,
+        command: &Register,
+        existing: Option<&Instance>,
+    ) -> Result<(), Status> {
         // Authenticated clients may replace plaintext registrations, so that nobody can squat on an
         // ID by registering it first.
-        if let Some(before) = before
-            && (self.client.identity().is_none() || !is_plaintext_registration(before))
+        if let Some(existing) = existing
+            && (self.client.identity().is_none() || !is_plaintext_registration(existing))
         {
-            self.check_owner(before)?;
+            self.check_owner(existing)?;
         }
 
         // Registering an address evicts the instance that previously had it. Plaintext clients must
         // not be able to evict authenticated instances that way.
-        let takes_address = |other: &Arc<Instance>| {
-            *other.address() == command.instance.address && !is_plaintext_registration(other)
-        };
-        if self.is_plaintext()
-            && self
-                .components()
-                .cluster
-                .raft
-                .registry()
-                .service(&self.service)
-                .is_some_and(|service| service.instances().any(takes_address))
-        {
+        if self.is_plaintext() && self.has_authenticated_instance_at(&command.instance.address) {
             return Err(self.permission_denied(
                 "the address belongs to an instance that registered with a certificate",
             ));
         }
         Ok(())
+    }
+
+    fn has_authenticated_instance_at(&self, address: &Address) -> bool {
+        let registry = self.components().cluster.raft.registry();
+        let Some(service) = registry.service(&self.service) else {
+            return false;
+        };
+        service
+            .instances()
+            .any(|instance| instance.address() == address && !is_plaintext_registration(instance))
     }
 
     async fn grant_lease(&self, mut first: Register) -> Result<Revision, Status> {
@@ -303,13 +316,17 @@ impl Target<'_> {
     /// its start time, and the oldest release wins.
     fn guess_route(&self, command: &Register, info: &InstanceInfo) -> Option<KnownRoute> {
         let registry = self.components().cluster.raft.registry();
-        let mut others = registry
+        let mut instances = registry
             .service(&self.service)
             .into_iter()
             .flat_map(|service| service.instances());
         let can_guess = self.registrar.warmup.is_active(self.components())
             && info.status == InstanceStatus::Up
-            && (!self.is_plaintext() || others.all(|other| is_plaintext_registration(other)));
+            && (!self.is_plaintext()
+                || instances.all(|instance| is_plaintext_registration(instance)));
+        if !can_guess {
+            return None;
+        }
 
         // Use the earlier timestamp as the start time, because Spring resets `lastDirtyTimestamp`
         // to the current time before re-registering.
@@ -325,7 +342,7 @@ impl Target<'_> {
         };
         let latest = Timestamp::UNIX_EPOCH.saturating_add(PLAINTEXT_PENALTY);
         let since = started.min(latest).saturating_add(penalty);
-        can_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since))
+        Some(KnownRoute::guess(command.instance.group.clone(), since))
     }
 
     /// Clears a drain that applied to the instance's previous process, as Eureka does.

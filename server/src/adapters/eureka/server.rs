@@ -137,8 +137,15 @@ impl EurekaServer {
             components.cluster.stop.run_until_cancelled(tasks).await;
             sleep(SHUTDOWN_TIMEOUT).await;
         };
+        let serve = acceptor.serve(
+            self.listener,
+            port,
+            routes(api).into(),
+            Handle::current(),
+            components.cluster.stop.clone(),
+        );
         tokio::select! {
-            () = acceptor.serve(self.listener, port, routes(api).into(), Handle::current(), components.cluster.stop.clone()) => {}
+            () = serve => {}
             () = background => {}
         }
     }
@@ -338,9 +345,12 @@ async fn set_status(
     query: Query<NewStatus>,
 ) -> Result<(), HttpError> {
     let target = api.registrar.target(&client, &app, &id)?;
-    Ok(target
-        .set_drained(query.value != InstanceStatus::Up)
-        .await?)
+    if query.value == InstanceStatus::Up {
+        target.undrain().await?;
+    } else {
+        target.drain().await?;
+    }
+    Ok(())
 }
 
 async fn remove_status(
@@ -348,9 +358,5 @@ async fn remove_status(
     client: Client,
     Path((app, id)): InstancePath,
 ) -> Result<(), HttpError> {
-    Ok(api
-        .registrar
-        .target(&client, &app, &id)?
-        .set_drained(false)
-        .await?)
+    Ok(api.registrar.target(&client, &app, &id)?.undrain().await?)
 }

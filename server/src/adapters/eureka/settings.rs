@@ -25,6 +25,11 @@ pub struct EurekaSettings {
 #[serde(try_from = "String")]
 pub struct ServicePattern(String);
 
+/// An error parsing a [`ServicePattern`].
+#[derive(Debug, thiserror::Error)]
+#[error("must be a service name with at most one * wildcard, such as shop-*")]
+pub struct InvalidPattern;
+
 pub(crate) fn any_matches(patterns: &[ServicePattern], service: &ServiceName) -> bool {
     patterns
         .iter()
@@ -38,18 +43,18 @@ pub(crate) fn any_matches(patterns: &[ServicePattern], service: &ServiceName) ->
 }
 
 impl FromStr for ServicePattern {
-    type Err = &'static str;
+    type Err = InvalidPattern;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match ServiceName::parse_ignoring_case(&text.replacen('*', "x", 1)) {
             Ok(_) => Ok(Self(text.to_ascii_lowercase())),
-            Err(_) => Err("must be a service name with at most one * wildcard, such as shop-*"),
+            Err(_) => Err(InvalidPattern),
         }
     }
 }
 
 impl TryFrom<String> for ServicePattern {
-    type Error = &'static str;
+    type Error = InvalidPattern;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse()

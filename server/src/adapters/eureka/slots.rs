@@ -13,14 +13,20 @@ const TARGET_SLOTS_MAX: f64 = 1_000.0;
 /// Extra slots allowed per instance, which bounds the total when capacities vary widely.
 const PER_INSTANCE_MAX: f64 = 10.0;
 
-/// Returns the number of slots for each instance, given each group's weight and instance
-/// capacities.
+/// A group's weight and the capacity of each of its instances.
+#[derive(Debug)]
+pub(super) struct Group {
+    pub(super) weight: u32,
+    pub(super) capacities: Vec<u32>,
+}
+
+/// Returns the number of slots for each instance of each group.
 ///
 /// Weights must be nonzero. In the highest-weighted group, slots are proportional to capacity.
 /// Instances in other groups may get no slots at all.
-pub(super) fn allocate(groups: &[(u32, Vec<u32>)]) -> Vec<Vec<usize>> {
-    let total_weight: f64 = groups.iter().map(|(weight, _)| f64::from(*weight)).sum();
-    let shares = |(weight, capacities): &(u32, Vec<u32>)| -> Vec<f64> {
+pub(super) fn allocate(groups: &[Group]) -> Vec<Vec<usize>> {
+    let total_weight: f64 = groups.iter().map(|group| f64::from(group.weight)).sum();
+    let shares = |Group { weight, capacities }: &Group| -> Vec<f64> {
         let sum: f64 = capacities.iter().copied().map(f64::from).sum();
         capacities
             .iter()
@@ -30,7 +36,7 @@ pub(super) fn allocate(groups: &[(u32, Vec<u32>)]) -> Vec<Vec<usize>> {
 
     let Some(largest) = groups
         .iter()
-        .max_by_key(|(weight, members)| (*weight, members.len()))
+        .max_by_key(|group| (group.weight, group.capacities.len()))
     else {
         return Vec::new();
     };
@@ -38,7 +44,7 @@ pub(super) fn allocate(groups: &[(u32, Vec<u32>)]) -> Vec<Vec<usize>> {
     let all_shares: Vec<Vec<f64>> = groups.iter().map(shares).collect();
     let target_slots = groups
         .iter()
-        .map(|(weight, _)| total_weight / f64::from(*weight))
+        .map(|group| total_weight / f64::from(group.weight))
         .fold(TARGET_SLOTS, f64::max)
         .min(TARGET_SLOTS_MAX);
 
@@ -91,10 +97,14 @@ mod tests {
 
     use super::*;
 
+    fn group(weight: u32, capacities: Vec<u32>) -> Group {
+        Group { weight, capacities }
+    }
+
     #[test]
     fn common_shares_are_exact_with_few_slots() {
         for (share, expected) in [(100, [1, 99]), (500, [1, 19]), (5_000, [1, 1])] {
-            let groups = [share, 10_000 - share].map(|weight| (weight, vec![100; 3]));
+            let groups = [share, 10_000 - share].map(|weight| group(weight, vec![100; 3]));
             assert_eq!(allocate(&groups), expected.map(|slots| vec![slots; 3]));
         }
     }
@@ -102,7 +112,7 @@ mod tests {
     #[test]
     fn small_canary_leaves_no_instance_of_a_large_release_idle() {
         assert_eq!(
-            allocate(&[(500, vec![100]), (9_500, vec![100; 1_900])]),
+            allocate(&[group(500, vec![100]), group(9_500, vec![100; 1_900])]),
             [vec![100], vec![1; 1_900]]
         );
     }
@@ -110,10 +120,11 @@ mod tests {
     proptest! {
         #[test]
         fn each_group_gets_its_share(groups in vec((1..10_000_u32, vec(1..10_000_u32, 1..50)), 1..4)) {
+            let groups = Vec::from_iter(groups.into_iter().map(|(weight, capacities)| group(weight, capacities)));
             let slots = Vec::from_iter(allocate(&groups).iter().map(|slots| slots.iter().sum::<usize>() as f64));
-            let (total, total_weight) = (slots.iter().sum::<f64>(), groups.iter().map(|group| group.0).sum::<u32>());
+            let (total, total_weight) = (slots.iter().sum::<f64>(), groups.iter().map(|group| group.weight).sum::<u32>());
             prop_assert!(total < 3_000.0);
-            for (slots, (weight, _)) in slots.iter().zip(&groups) {
+            for (slots, Group { weight, .. }) in slots.iter().zip(&groups) {
                 prop_assert!(*slots >= 1.0);
                 prop_assert!((slots / total - f64::from(*weight) / f64::from(total_weight)).abs() < 0.004);
             }

@@ -61,7 +61,7 @@ pub(super) struct HostResolver {
 /// Resolution state for one service's hostnames.
 #[derive(Debug, Default)]
 struct Hosts {
-    known: HashMap<Address, Host>,
+    by_address: HashMap<Address, Host>,
     /// Number of completed lookup rounds.
     round: u64,
     /// Whether hostnames have been added since the last round started.
@@ -79,7 +79,7 @@ struct Hosts {
 
 #[derive(Clone, Copy, Debug)]
 struct Host {
-    found: Resolution,
+    resolution: Resolution,
     /// The last round in which the name was used.
     used_in_round: u64,
 }
@@ -87,30 +87,27 @@ struct Host {
 impl HostResolver {
     /// Returns the cached resolution of `address`, scheduling a lookup if the address is a new
     /// hostname.
-    ///
-    /// The returned boolean is `true` for a hostname, whose resolution may change later, and
-    /// `false` for an IP address.
-    pub(super) fn find(&self, service: &ServiceName, address: &Address) -> (Resolution, bool) {
+    pub(super) fn resolve(&self, service: &ServiceName, address: &Address) -> Resolution {
         if let Some(numeric) = address.socket_addr() {
-            return (Resolution::Address(numeric), false);
+            return Resolution::Address(numeric);
         }
 
         let mut services = self.services();
         let hosts = services.entry(service.clone()).or_default();
-        let host = hosts.known.entry(address.clone()).or_insert_with(|| {
+        let host = hosts.by_address.entry(address.clone()).or_insert_with(|| {
             hosts.has_new_names = true;
             hosts.pending_since.get_or_insert_with(Instant::now);
             self.new_names.notify_one();
             Host {
-                found: Resolution::Pending,
+                resolution: Resolution::Pending,
                 used_in_round: 0,
             }
         });
 
         host.used_in_round = hosts.round;
-        match host.found {
-            Resolution::Pending if hosts.is_overdue => (Resolution::NotFound, true),
-            found => (found, true),
+        match host.resolution {
+            Resolution::Pending if hosts.is_overdue => Resolution::NotFound,
+            resolution => resolution,
         }
     }
 
@@ -122,13 +119,13 @@ impl HostResolver {
         let Some(hosts) = services.get_mut(&view.service) else {
             return;
         };
-        if hosts.known.len() > view.instances.len() + UNUSED_MAX {
+        if hosts.by_address.len() > view.instances.len() + UNUSED_MAX {
             let used: HashSet<&Address> = view
                 .instances
                 .iter()
                 .map(|instance| instance.address())
                 .collect();
-            hosts.known.retain(|address, _| used.contains(address));
+            hosts.by_address.retain(|address, _| used.contains(address));
         }
     }
 
@@ -194,15 +191,15 @@ impl HostResolver {
         }
     }
 
-    /// Starts a round for each idle service that matches `due`, and returns the hostnames to
+    /// Starts a round for each idle service that matches `is_due`, and returns the hostnames to
     /// resolve.
-    fn start_rounds(&self, due: impl Fn(&Hosts) -> bool) -> Vec<(ServiceName, Vec<Address>)> {
+    fn start_rounds(&self, is_due: impl Fn(&Hosts) -> bool) -> Vec<(ServiceName, Vec<Address>)> {
         let mut new_rounds = Vec::new();
         for (service, hosts) in &mut *self.services() {
-            if !hosts.is_resolving && due(hosts) {
+            if !hosts.is_resolving && is_due(hosts) {
                 hosts.is_resolving = true;
                 hosts.has_new_names = false;
-                new_rounds.push((service.clone(), hosts.known.keys().cloned().collect()));
+                new_rounds.push((service.clone(), hosts.by_address.keys().cloned().collect()));
             }
         }
         new_rounds
@@ -210,10 +207,10 @@ impl HostResolver {
 
     async fn look_up_all(&self, service: &ServiceName, names: Vec<Address>) {
         let lookups = names.into_iter().map(|address| async move {
-            let found = look_up(&address).await;
-            (address, found)
+            let socket_addr = look_up(&address).await;
+            (address, socket_addr)
         });
-        let found: Vec<(Address, Option<SocketAddr>)> = stream::iter(lookups)
+        let results: Vec<(Address, Option<SocketAddr>)> = stream::iter(lookups)
             .buffer_unordered(LOOKUPS_PER_SERVICE_MAX)
             .collect()
             .await;
@@ -222,9 +219,9 @@ impl HostResolver {
         let Some(hosts) = services.get_mut(service) else {
             return;
         };
-        for (address, found) in found {
-            if let Some(host) = hosts.known.get_mut(&address) {
-                host.found = match (found, host.found) {
+        for (address, socket_addr) in results {
+            if let Some(host) = hosts.by_address.get_mut(&address) {
+                host.resolution = match (socket_addr, host.resolution) {
                     (Some(at), _) => Resolution::Address(at),
                     // Keep the previous address if the lookup failed.
                     (None, before @ Resolution::Address(_)) => before,
@@ -235,14 +232,14 @@ impl HostResolver {
 
         let round = hosts.round;
         hosts
-            .known
+            .by_address
             .retain(|_, host| host.used_in_round + ROUNDS_KEPT >= round);
         hosts.round += 1;
         hosts.is_resolving = false;
         if hosts
-            .known
+            .by_address
             .values()
-            .all(|host| host.found != Resolution::Pending)
+            .all(|host| host.resolution != Resolution::Pending)
         {
             hosts.pending_since = None;
             hosts.is_overdue = false;
@@ -251,7 +248,7 @@ impl HostResolver {
         if hosts.has_new_names {
             self.new_names.notify_one();
         }
-        if hosts.known.is_empty() {
+        if hosts.by_address.is_empty() {
             services.remove(service);
         }
 
@@ -285,18 +282,18 @@ mod tests {
         let hosts = Arc::new(HostResolver::default());
         let numeric = address("127.0.0.1:80");
         let at = Resolution::Address(([127, 0, 0, 1], 80).into());
-        assert_eq!(hosts.find(&service, &numeric), (at, false));
+        assert_eq!(hosts.resolve(&service, &numeric), at);
         let named = address("localhost:80");
-        assert_eq!(hosts.find(&service, &named), (Resolution::Pending, true));
+        assert_eq!(hosts.resolve(&service, &named), Resolution::Pending);
         let mut rounds = hosts.rounds();
         let resolver = Arc::clone(&hosts);
         let task = tokio::spawn(async move { resolver.run().await });
         rounds.changed().await.expect("resolver should be alive");
         task.abort();
-        let (Resolution::Address(found), true) = hosts.find(&service, &named) else {
-            panic!("{:?}", hosts.find(&service, &named));
+        let Resolution::Address(socket_addr) = hosts.resolve(&service, &named) else {
+            panic!("{:?}", hosts.resolve(&service, &named));
         };
-        assert!(found.ip().is_loopback());
+        assert!(socket_addr.ip().is_loopback());
     }
 
     #[tokio::test(start_paused = true)]
@@ -305,7 +302,7 @@ mod tests {
         let hosts = HostResolver::default();
         let find = |number: usize| {
             let address = Address::parse(&format!("n{number}.test:80")).expect("valid");
-            hosts.find(&service, &address).0
+            hosts.resolve(&service, &address)
         };
         let rounds = hosts.rounds();
         for number in 0..5 {

@@ -38,6 +38,13 @@ pub(super) struct Target {
     pub(super) group: GroupName,
 }
 
+/// How to record one instance's load.
+struct InstanceTarget {
+    subject: Subject,
+    /// Whether to count all of the instance's requests, rather than only unsuccessful ones.
+    counts_successes: bool,
+}
+
 impl Target {
     /// Resolves a cluster name and locality region. `region` is empty if there was no locality.
     ///
@@ -69,10 +76,8 @@ impl Target {
         &self.subject.service
     }
 
-    /// Returns the key under which to record load for the instance named by `sub_zone`. The boolean
-    /// is `true` if all of the instance's requests should be counted, and `false` if only failures
-    /// should be.
-    fn instance(&self, sub_zone: &str) -> Option<(Subject, bool)> {
+    /// Looks up the instance named by `sub_zone`, which must belong to this group.
+    fn instance(&self, sub_zone: &str) -> Option<InstanceTarget> {
         let view = &self.latest.present()?.view;
         let id = names::instance(sub_zone)?;
         if *view.instances.get(&id)?.group() != self.group {
@@ -85,7 +90,10 @@ impl Target {
             ..self.subject(Some(self.group.clone()))
         };
         let counts_successes = is_split && view.instances.len() <= COUNTED_INSTANCES_MAX;
-        Some((subject, counts_successes))
+        Some(InstanceTarget {
+            subject,
+            counts_successes,
+        })
     }
 
     fn subject(&self, called: TargetGroup) -> Subject {
@@ -106,7 +114,11 @@ impl Report {
     /// Adds requests to the totals of the instance named by `sub_zone`, if any. Leaves the group's
     /// totals unchanged.
     pub(super) fn add_to_instance(&mut self, target: &Target, sub_zone: &str, load: Load) {
-        if let Some((subject, counts_successes)) = target.instance(sub_zone) {
+        if let Some(InstanceTarget {
+            subject,
+            counts_successes,
+        }) = target.instance(sub_zone)
+        {
             let instance_load = Load {
                 requests: if counts_successes {
                     load.requests
@@ -139,12 +151,14 @@ impl Report {
         sub_zone: &str,
         total: Duration,
     ) {
-        if let Some((subject, true)) = target.instance(sub_zone) {
+        if let Some(instance) = target.instance(sub_zone)
+            && instance.counts_successes
+        {
             let load = Load {
                 latency_total: total,
                 ..Load::default()
             };
-            self.add(subject, load);
+            self.add(instance.subject, load);
         }
     }
 

@@ -121,10 +121,11 @@ impl Routing {
             details,
             clusters: BTreeSet::new(),
         };
-        routing.with_clusters()
+        routing.index_clusters()
     }
 
-    fn with_clusters(mut self) -> Routing {
+    /// Recomputes `clusters` from the other fields.
+    fn index_clusters(mut self) -> Routing {
         let announced = self.announced.iter().map(|(name, _)| name);
         self.clusters = self
             .clusters_with_traffic()
@@ -164,7 +165,7 @@ impl Routing {
             announced,
             ..self.clone()
         };
-        Some(routing.with_clusters())
+        Some(routing.index_clusters())
     }
 
     /// Infers a reconnected client's previous routing from its cluster subscriptions.
@@ -186,7 +187,7 @@ impl Routing {
             .rules
             .retain(|(_, split)| split.iter().all(|(name, _)| clusters.contains(name)));
 
-        let routing = routing.with_clusters();
+        let routing = routing.index_clusters();
         let is_complete = routing.clusters.iter().eq(clusters.iter().copied());
         is_complete.then_some(routing)
     }
@@ -231,8 +232,8 @@ fn bucket_ranges<'a>(
     let order = &route.bucket_order;
     active.sort_by_key(|(group, _)| order.iter().position(|other| other == *group));
     let active_weight = |name: &GroupName| {
-        let found = active.iter().find(|(group, _)| *group == name);
-        found.map(|(_, weight)| *weight)
+        let (_, weight) = active.iter().find(|(group, _)| *group == name)?;
+        Some(*weight)
     };
 
     // Lay out the ranges as if unavailable groups still had their configured weights, then divide

@@ -140,11 +140,11 @@ impl ServiceState {
     /// Returns whether an address in the current snapshot may have been taken over by another
     /// process.
     fn has_reused_address(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
-        let before = self
+        let current_revision = self
             .snapshot
             .as_ref()
             .map_or(0, |snapshot| snapshot.revision);
-        snapshot.is_some_and(|snapshot| snapshot.address_reuse > before)
+        snapshot.is_some_and(|snapshot| snapshot.address_reuse > current_revision)
     }
 
     /// Returns whether `snapshot` forbids a group that the client may currently be using.
@@ -152,20 +152,22 @@ impl ServiceState {
     /// Such an update is never deferred. The registry can be wrong about an outage, but forbidding
     /// a group is a deliberate decision.
     fn forbids_usable_group(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
-        let both = self.snapshot.as_deref().zip(snapshot);
-        both.is_some_and(|(current, next)| {
-            next.forbidden
-                .iter()
-                .any(|group| current.usable.contains(group))
-        })
+        let (Some(current), Some(next)) = (&self.snapshot, snapshot) else {
+            return false;
+        };
+        next.forbidden
+            .iter()
+            .any(|group| current.usable.contains(group))
     }
 
     /// Returns whether `snapshot` changes the rules.
     ///
     /// Rule changes can't be deferred, because a rule may target the only usable group.
     fn changes_rules(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
-        let both = self.snapshot.as_deref().zip(snapshot);
-        both.is_some_and(|(current, next)| current.rules != next.rules)
+        let (Some(current), Some(next)) = (&self.snapshot, snapshot) else {
+            return false;
+        };
+        current.rules != next.rules
     }
 
     /// Processes expired drain and outage timers. Returns whether anything changed.
@@ -211,6 +213,13 @@ impl ServiceState {
                 RETAINED_BYTES + resource.body.value.len() / Arc::strong_count(resource)
             })
             .sum()
+    }
+
+    /// Returns whether the current snapshot's route references `cluster`.
+    pub(super) fn routes_to(&self, cluster: &str) -> bool {
+        self.snapshot
+            .as_ref()
+            .is_some_and(|snapshot| snapshot.routes_to(cluster))
     }
 
     /// Returns a cluster's policy. Retained clusters keep their last known policy.
@@ -356,25 +365,24 @@ impl ServiceState {
 
     /// Returns whether the client has acknowledged `route` and no other route is in flight.
     pub(super) fn uses(&self, route: &Route) -> bool {
-        [&self.last_sent, &self.acked].into_iter().all(|known| {
-            known
-                .as_ref()
-                .is_some_and(|known| known.routing == route.routing)
-        })
+        let (Some(last_sent), Some(acked)) = (&self.last_sent, &self.acked) else {
+            return false;
+        };
+        last_sent.routing == route.routing && acked.routing == route.routing
     }
 
     /// Marks `route` as safe to send. Returns whether the routing changed.
-    pub(super) fn release_route(&mut self, route: Option<Route>) -> bool {
+    pub(super) fn set_sendable(&mut self, route: Option<Route>) -> bool {
         let before = std::mem::replace(&mut self.sendable, route);
         match (&before, &self.sendable) {
-            (Some(before), Some(now)) => before.routing != now.routing,
-            (before, now) => before.is_some() != now.is_some(),
+            (Some(before), Some(after)) => before.routing != after.routing,
+            (before, after) => before.is_some() != after.is_some(),
         }
     }
 
     /// Drops retained clusters that the client neither routes to nor subscribes to. Returns whether
     /// any were dropped.
-    pub(super) fn drop_unused(&mut self, is_named: impl Fn(&String) -> bool) -> bool {
+    pub(super) fn drop_unused(&mut self, is_subscribed: impl Fn(&String) -> bool) -> bool {
         let routes: Vec<&Route> = self
             .last_sent
             .iter()
@@ -388,27 +396,27 @@ impl ServiceState {
             !self.has_acked_route && (self.is_caller || retained.resource.is_none())
         };
         let may_call = |cluster: &String, retained: &RetainedCluster| {
-            is_named(cluster) || is_routed(cluster) || has_older_route(retained)
+            is_subscribed(cluster) || is_routed(cluster) || has_older_route(retained)
         };
 
-        let before = self.retained.len();
+        let count_before = self.retained.len();
         self.retained
             .retain(|cluster, retained| may_call(cluster, retained));
-        self.retained.len() < before
+        self.retained.len() < count_before
     }
 
-    /// Returns the newest revision that the client has fully applied, or 0 if there is none.
+    /// Returns the newest revision that the client has fully applied, if any.
     ///
-    /// The client must have accepted the route, the route's clusters and their endpoints. Any other
-    /// clusters that in-flight requests may still be using must also be up to date.
-    pub(super) fn acked_revision(
+    /// That's the lowest revision among the acknowledged route and the endpoint lists that the
+    /// client may still be using. If an accepted list hasn't changed, its entry in `endpoints` is
+    /// first advanced to the snapshot's revision, since the client has nothing new to ack.
+    pub(super) fn refresh_acked_revision(
         &self,
         clusters: &TypeSubscription,
         endpoints: &mut TypeSubscription,
-    ) -> u64 {
-        let (Some(acked), Some(snapshot)) = (&self.acked, &self.snapshot) else {
-            return 0;
-        };
+    ) -> Option<u64> {
+        let acked = self.acked.as_ref()?;
+        let snapshot = self.snapshot.as_ref()?;
 
         // The client is only as up to date as the stalest endpoint list in its route.
         let mut revision = acked.revision;
@@ -417,11 +425,9 @@ impl ServiceState {
                 endpoints.confirm(name, latest.resource.version, snapshot.revision);
             }
             if !clusters.has_accepted(name) {
-                return 0;
+                return None;
             }
-            let Some(sent) = endpoints.accepted.get(name) else {
-                return 0;
-            };
+            let sent = endpoints.accepted.get(name)?;
             revision = revision.min(sent.revision);
         }
 
@@ -448,8 +454,8 @@ impl ServiceState {
             .as_ref()
             .and_then(|outage| outage.snapshot.as_ref());
         match pending_outage {
-            Some(pending_outage) if revision == snapshot.revision => pending_outage.revision,
-            _ => revision,
+            Some(pending_outage) if revision == snapshot.revision => Some(pending_outage.revision),
+            _ => Some(revision),
         }
     }
 }

@@ -329,9 +329,9 @@ impl Session {
                 .and_then(|client| client.edge.namespace.as_ref());
             let is_served =
                 |service: &_| namespace.is_none_or(|namespace| views.allows(service, namespace));
-            let (served, others) = views.services().into_iter().partition(is_served);
+            let (served, excluded) = views.services().into_iter().partition(is_served);
 
-            self.stream.exclude(&others);
+            self.stream.exclude(&excluded);
             self.stream.set_registered(served)?;
             self.charge_quota()?;
             self.run_actions();
@@ -446,14 +446,9 @@ impl Session {
 
             // There is nothing to send, so set the timer for the next deadline. If that deadline
             // has already passed, loop again.
-            let expiry = self.expire_snapshots(now);
-            let Some(due) = self
-                .stream
-                .next_deadline(now)
-                .into_iter()
-                .chain(expiry)
-                .min()
-            else {
+            let snapshot_expiry = self.expire_snapshots(now);
+            let stream_deadline = self.stream.next_deadline(now);
+            let Some(due) = stream_deadline.into_iter().chain(snapshot_expiry).min() else {
                 break;
             };
             self.timer.as_mut().reset(self.shared.started + due);

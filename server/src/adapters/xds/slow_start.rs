@@ -29,9 +29,12 @@ pub(super) struct SlowStart {
     last_ready: Option<Duration>,
 }
 
-/// The length of each step in milliseconds, or 0 if slow start is disabled.
+/// The timing of a service's slow-start steps.
 #[derive(Clone, Copy, Debug)]
-struct Schedule(u64);
+struct Schedule {
+    /// The length of each step, or 0 if slow start is disabled.
+    step_millis: u64,
+}
 
 // === impl SlowStart ===
 
@@ -97,7 +100,10 @@ fn has_served(view: &ServiceView, instance: &Instance) -> bool {
 
 impl Schedule {
     fn from_view(view: &ServiceView) -> Schedule {
-        Schedule(view.effective_route().policy.slow_start.as_millis() / u64::from(STEPS))
+        let slow_start = view.effective_route().policy.slow_start;
+        Schedule {
+            step_millis: slow_start.as_millis() / u64::from(STEPS),
+        }
     }
 
     /// Returns the current step for an instance that became ready at `since`.
@@ -105,17 +111,28 @@ impl Schedule {
     /// All instances share the same step boundaries. An instance usually becomes ready between two
     /// boundaries, so its first step lasts up to twice as long as the others.
     fn step(self, since: Duration, now: Duration) -> u32 {
-        let Some(elapsed_steps) = now.as_millis().checked_div(self.0.into()) else {
+        if self.step_millis == 0 {
             return STEPS;
-        };
-        let elapsed_steps = elapsed_steps.saturating_sub(since.as_millis().div_ceil(self.0.into()));
+        }
+
+        let step_millis = u128::from(self.step_millis);
+        let first_boundary = since.as_millis().div_ceil(step_millis);
+        let latest_boundary = now.as_millis() / step_millis;
+        let elapsed_steps = latest_boundary.saturating_sub(first_boundary);
         u32::try_from(elapsed_steps + 1).map_or(STEPS, |step| step.min(STEPS))
     }
 
     /// Returns the next step boundary, or `None` if the ramp that began at `since` is complete.
     fn next_boundary(self, since: Duration, now: Duration) -> Option<Duration> {
-        let elapsed_steps = u64::try_from(now.as_millis()).ok()?.checked_div(self.0)?;
-        (self.step(since, now) < STEPS).then(|| Duration::from_millis((elapsed_steps + 1) * self.0))
+        if self.step(since, now) >= STEPS {
+            return None;
+        }
+
+        let now_millis = u64::try_from(now.as_millis()).ok()?;
+        let latest_boundary = now_millis.checked_div(self.step_millis)?;
+        Some(Duration::from_millis(
+            (latest_boundary + 1) * self.step_millis,
+        ))
     }
 }
 

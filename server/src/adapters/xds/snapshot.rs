@@ -133,7 +133,7 @@ impl Audience {
 }
 
 impl ServiceSnapshot {
-    /// Builds a snapshot from a view, using `find` to resolve hostnames to IP addresses.
+    /// Builds a snapshot from a view, using `resolve` to resolve hostnames to IP addresses.
     ///
     /// TLS and protocol settings apply to a whole cluster, so each group gets one cluster per
     /// transport, weighted by capacity. This lets a group migrate to TLS without downtime. Clients
@@ -142,12 +142,12 @@ impl ServiceSnapshot {
         view: &ServiceView,
         audience: Audience,
         preferences: &Preferences<'_>,
-        find: impl Fn(&Address) -> Option<SocketAddr>,
+        resolve: impl Fn(&Address) -> Option<SocketAddr>,
     ) -> ServiceSnapshot {
         let route = view.effective_route();
-        let coverage = Coverage::among(view, |instance| find(instance.address()).is_some());
+        let coverage = Coverage::among(view, |instance| resolve(instance.address()).is_some());
         let (shares, by_transport) =
-            split_by_transport(view, &coverage, audience, preferences, &find);
+            split_by_transport(view, &coverage, audience, preferences, &resolve);
 
         let details = if audience.is_envoy {
             Details::new(view, preferences.has_alarm)
@@ -230,7 +230,7 @@ fn split_by_transport<'a>(
     coverage: &'a Coverage<'a>,
     audience: Audience,
     preferences: &Preferences<'_>,
-    find: impl Fn(&Address) -> Option<SocketAddr>,
+    resolve: impl Fn(&Address) -> Option<SocketAddr>,
 ) -> (Shares<'a>, BTreeMap<Transport<'a>, Vec<GroupPart<'a>>>) {
     let route = view.effective_route();
 
@@ -267,14 +267,24 @@ fn split_by_transport<'a>(
             parts.insert(Transport::default(), Vec::new());
         }
 
-        let is_named = audience.reports_instances(view, group);
-        for instance in &group.members {
+        let reports_instances = audience.reports_instances(view, group);
+        for &instance in &group.members {
             let part = parts.entry(audience.transport(instance)).or_default();
+            let Some(address) = resolve(instance.address()) else {
+                continue;
+            };
+
             let step = preferences.steps.get(instance.id()).copied();
-            if let Some(mut member) = to_member(group, instance, is_named, step, &find) {
-                member.has_host_name = audience.is_envoy;
-                part.push(member);
-            }
+            part.push(Member {
+                address,
+                group: group.name.as_str(),
+                id: reports_instances.then(|| instance.id().as_str()),
+                has_hostname: audience.is_envoy,
+                zone: instance.zone().as_str(),
+                capacity: instance.capacity(),
+                step,
+                weight: instance.capacity() * step.unwrap_or(STEPS),
+            });
         }
 
         let group_capacity: u64 = parts.values().map(|members| total_weight(members)).sum();
@@ -305,26 +315,6 @@ fn zones_by_group(view: &ServiceView) -> BTreeMap<&GroupName, BTreeSet<&str>> {
         zones.entry(instance.group()).or_default().insert(zone);
     }
     zones
-}
-
-/// Converts an instance to a cluster member, or returns `None` if its address is unresolved.
-fn to_member<'a>(
-    group: &CoveredGroup<'a>,
-    instance: &'a Instance,
-    is_named: bool,
-    step: Option<u32>,
-    find: impl Fn(&Address) -> Option<SocketAddr>,
-) -> Option<Member<'a>> {
-    Some(Member {
-        address: find(instance.address())?,
-        group: group.name.as_str(),
-        id: is_named.then(|| instance.id().as_str()),
-        has_host_name: false,
-        zone: instance.zone().as_str(),
-        capacity: instance.capacity(),
-        step,
-        weight: instance.capacity() * step.unwrap_or(STEPS),
-    })
 }
 
 fn total_weight(members: &[Member<'_>]) -> u64 {

@@ -27,9 +27,16 @@ const OTHER_ZONE: &str = "*";
 #[derive(Debug, Default)]
 pub(super) struct SnapshotCache {
     /// The latest snapshot for each combination of service, audience and preferred zone.
-    cache: DashMap<(ServiceName, Audience, Option<String>), CachedSnapshot>,
+    cache: DashMap<CacheKey, CachedSnapshot>,
     services: DashMap<ServiceName, Weak<Mutex<TrackedService>>>,
     pub(super) hosts: HostResolver,
+}
+
+#[derive(Debug, Eq, Hash, PartialEq)]
+struct CacheKey {
+    service: ServiceName,
+    audience: Audience,
+    preferred_zone: Option<String>,
 }
 
 /// State shared by all of a service's snapshots, kept for as long as any stream watches the
@@ -72,9 +79,9 @@ pub(super) enum CacheLookup {
 impl SnapshotCache {
     /// Returns the service's shared state, which a stream holds while watching the service.
     pub(super) fn track(&self, service: &ServiceName) -> Arc<Mutex<TrackedService>> {
-        let mut cache = self.services.entry(service.clone()).or_default();
-        let tracked = cache.upgrade().unwrap_or_default();
-        *cache = Arc::downgrade(&tracked);
+        let mut entry = self.services.entry(service.clone()).or_default();
+        let tracked = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&tracked);
         tracked
     }
 
@@ -121,18 +128,23 @@ impl SnapshotCache {
 
         // The entry stays locked until the function returns, so other streams wait instead of
         // building the same snapshot.
-        let key = (view.service.clone(), audience, zone.map(str::to_owned));
-        let mut cache = self.cache.entry(key).or_default();
+        let key = CacheKey {
+            service: view.service.clone(),
+            audience,
+            preferred_zone: zone.map(str::to_owned),
+        };
+        let mut entry = self.cache.entry(key).or_default();
         let round = self.hosts.round(&view.service);
-        let is_stale = cache.round.is_some_and(|built_in| built_in != round)
-            || cache.expires_at != expires_at
-            || cache.has_alarm != has_alarm;
-        let is_same =
-            |snapshot: &Arc<ServiceSnapshot>| snapshot.revision == view.revision.0 && !is_stale;
-        if let Some(snapshot) = cache.snapshot.upgrade().filter(is_same) {
+        let is_stale = entry.round.is_some_and(|built_in| built_in != round)
+            || entry.expires_at != expires_at
+            || entry.has_alarm != has_alarm;
+        if let Some(snapshot) = entry.snapshot.upgrade()
+            && snapshot.revision == view.revision.0
+            && !is_stale
+        {
             return CacheLookup::Ready {
                 snapshot: Some(snapshot),
-                has_hostnames: cache.round.is_some(),
+                has_hostnames: entry.round.is_some(),
                 expires_at,
             };
         }
@@ -146,7 +158,8 @@ impl SnapshotCache {
             has_alarm,
         };
         let snapshot = ServiceSnapshot::new(view, audience, &preferences, |address| {
-            let (found, is_name) = self.hosts.find(&view.service, address);
+            let found = self.hosts.resolve(&view.service, address);
+            let is_name = address.socket_addr().is_none();
             has_hostnames.set(has_hostnames.get() || is_name);
             match found {
                 Resolution::Address(at) => Some(at),
@@ -166,7 +179,7 @@ impl SnapshotCache {
         }
 
         let snapshot = Arc::new(snapshot);
-        *cache = CachedSnapshot {
+        *entry = CachedSnapshot {
             snapshot: Arc::downgrade(&snapshot),
             round: has_hostnames.get().then_some(round),
             expires_at,

@@ -32,7 +32,7 @@ use crate::adapters::xds::error::XdsError;
 use crate::adapters::xds::node_info::ClientInfo;
 use crate::adapters::xds::service_state::{Route, ServiceState};
 use crate::adapters::xds::snapshot::ServiceSnapshot;
-use crate::adapters::xds::subscription::{AckResult, Content, TypeSubscription};
+use crate::adapters::xds::subscription::{AckResult, Content, RequestOutcome, TypeSubscription};
 use crate::net::admission::limits::SUBSCRIPTION_BYTES;
 
 mod pending_resources;
@@ -54,6 +54,15 @@ pub enum Action {
     Ack(ServiceName, u64),
     /// The client rejected an update to the service, for the given reason.
     Nack(ServiceName, String),
+}
+
+/// How a client uses a service that it subscribes to.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Usage {
+    /// The client only subscribes to clusters or endpoints, which generate no traffic on their own.
+    Observer,
+    /// The client subscribes to a listener or route.
+    Caller,
 }
 
 /// The protocol state of one stream. Points in time are `Duration`s since the replica started.
@@ -112,7 +121,8 @@ impl Stream {
 
         let is_first = self.subscription(kind).requested_at.is_none();
         let subscription = &mut self.subscriptions[kind as usize];
-        let (has_new_names, ack) = subscription.handle_request(kind, now, request)?;
+        let RequestOutcome { has_new_names, ack } =
+            subscription.handle_request(kind, now, request)?;
         if has_new_names {
             self.update_services()?;
         }
@@ -160,8 +170,9 @@ impl Stream {
         // Skip services beyond the limit instead of failing the stream, which would leave the
         // client stuck on its last routes indefinitely.
         let remaining = SERVICES_MAX.saturating_sub(self.registered.len());
-        let new: Vec<ServiceName> = services.difference(&self.registered).cloned().collect();
-        if new.len() > remaining && self.wants_edge() && !self.has_warned_of_limit {
+        let new_services: Vec<ServiceName> =
+            services.difference(&self.registered).cloned().collect();
+        if new_services.len() > remaining && self.wants_edge() && !self.has_warned_of_limit {
             self.has_warned_of_limit = true;
 
             let services = services.len();
@@ -174,7 +185,8 @@ impl Stream {
             );
         }
 
-        self.registered.extend(new.into_iter().take(remaining));
+        self.registered
+            .extend(new_services.into_iter().take(remaining));
         self.update_services()?;
         self.advance();
         Ok(())
@@ -294,33 +306,34 @@ impl Stream {
         }
     }
 
-    /// Returns the services that the client subscribes to. Each maps to `true` if the client is a
-    /// caller of that service.
-    ///
-    /// Only listener and route subscriptions make a client a caller, since clusters and endpoints
-    /// alone generate no traffic.
-    fn requested_services(&self) -> BTreeMap<ServiceName, bool> {
-        let mut requested: BTreeMap<ServiceName, bool> = BTreeMap::new();
+    /// Returns the services that the client subscribes to.
+    fn requested_services(&self) -> BTreeMap<ServiceName, Usage> {
+        let mut requested: BTreeMap<ServiceName, Usage> = BTreeMap::new();
         for kind in [Type::Cluster, Type::Endpoints] {
             let services = self.subscription(kind).services.iter();
-            requested.extend(services.map(|service| (service.clone(), false)));
+            requested.extend(services.map(|service| (service.clone(), Usage::Observer)));
         }
 
         if self.wants_edge() {
             let edge = self.client.as_ref().map(|client| &client.edge);
             let listens = self.subscription(Type::Listener).is_wildcard
                 && edge.is_some_and(|edge| edge.listen.is_some());
-            let is_caller = listens || self.subscription(Type::Route).names.contains(EDGE_ROUTE);
+            let has_route = self.subscription(Type::Route).names.contains(EDGE_ROUTE);
+            let usage = if listens || has_route {
+                Usage::Caller
+            } else {
+                Usage::Observer
+            };
             requested.extend(
                 self.edge_services()
                     .iter()
-                    .map(|service| (service.clone(), is_caller)),
+                    .map(|service| (service.clone(), usage)),
             );
         }
 
         for kind in [Type::Listener, Type::Route] {
             let services = self.subscription(kind).services.iter();
-            requested.extend(services.map(|service| (service.clone(), true)));
+            requested.extend(services.map(|service| (service.clone(), Usage::Caller)));
         }
 
         requested
@@ -347,12 +360,12 @@ impl Stream {
             is_retained
         });
 
-        for (service, is_caller) in requested {
+        for (service, usage) in requested {
             let state = self.services.entry(service.clone()).or_insert_with(|| {
                 actions.push(Action::Watch(service.clone()));
                 ServiceState::default()
             });
-            if is_caller && !state.is_caller {
+            if usage == Usage::Caller && !state.is_caller {
                 state.is_caller = true;
                 actions.push(Action::AddCaller(service));
             }
@@ -460,15 +473,17 @@ impl Stream {
                 None if clusters.is_wildcard && !has_clusters() => state.sendable.clone(),
                 _ => latest.map(Route::from_snapshot),
             };
-            routes.is_due |= state.release_route(route);
+            routes.is_due |= state.set_sendable(route);
 
             if state.drop_unused(|name| clusters.names.contains(name)) {
                 clusters.is_due = true;
                 endpoints.is_due = true;
             }
 
-            let revision = state.acked_revision(clusters, endpoints);
-            if state.is_caller && revision > state.reported_revision {
+            if let Some(revision) = state.refresh_acked_revision(clusters, endpoints)
+                && state.is_caller
+                && revision > state.reported_revision
+            {
                 state.reported_revision = revision;
                 self.actions.push(Action::Ack(service.clone(), revision));
             }
@@ -514,8 +529,8 @@ impl Stream {
     }
 
     fn respond(&mut self, kind: Type, now: Duration) -> Option<DiscoveryResponse> {
-        let is_held = self.delayed_until(kind).is_some_and(|until| now < until);
-        if is_held || !self.subscription(kind).is_ready(now) {
+        let is_delayed = self.delayed_until(kind).is_some_and(|until| now < until);
+        if is_delayed || !self.subscription(kind).is_ready(now) {
             return None;
         }
 
@@ -566,7 +581,9 @@ fn has_accepted_clusters(
     endpoints: &TypeSubscription,
 ) -> bool {
     snapshot.routing.clusters().iter().all(|name| {
-        let has_cluster = clusters.has_endpoints(name).is_some();
+        if !clusters.has_accepted_any_version(name) || !endpoints.has_accepted_any_version(name) {
+            return false;
+        }
 
         // If the client acknowledged an empty endpoint list but the cluster now has instances, the
         // client isn't ready to route to the cluster yet.
@@ -574,11 +591,7 @@ fn has_accepted_clusters(
             .clusters
             .get(name)
             .is_some_and(|cluster| cluster.is_callable);
-        let has_endpoints = endpoints
-            .has_endpoints(name)
-            .is_some_and(|is_callable| is_callable || is_empty);
-
-        has_cluster && has_endpoints
+        is_empty || endpoints.is_callable(name)
     })
 }
 

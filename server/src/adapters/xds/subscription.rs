@@ -9,9 +9,8 @@ use trimtab_proto::checksum;
 use trimtab_proto::xds::discovery::v3::{
     DiscoveryRequest, DiscoveryResponse, ResourceError, ResourceName, Status,
 };
-use trimtab_registry::printable::shortened;
-
 use trimtab_registry::name::ServiceName;
+use trimtab_registry::printable::shortened;
 
 use super::names::{self, Type};
 use super::resources::Resource;
@@ -62,6 +61,15 @@ pub(super) enum Content {
     Unchanged,
 }
 
+/// The effect of a discovery request on a subscription.
+#[derive(Debug)]
+pub(super) struct RequestOutcome {
+    /// Whether the subscribed names changed. Always `true` for the first request.
+    pub(super) has_new_names: bool,
+    /// Set if the request was an ACK or NACK for the pending response.
+    pub(super) ack: Option<AckResult>,
+}
+
 /// The resources that a client accepted or rejected from a response.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(super) struct AckResult {
@@ -100,14 +108,14 @@ pub(super) struct TypeSubscription {
     last_sent: BTreeMap<String, Option<SentVersion>>,
     has_responded: bool,
     /// The first resource that didn't fit in the last response.
-    remaining: Option<String>,
+    resume_from: Option<String>,
     pending: Option<PendingResponse>,
     /// The number of responses sent, which doubles as the latest nonce.
     response_count: u64,
 }
 
 impl TypeSubscription {
-    /// Handles a request. Returns whether the subscribed names changed, along with any ACK or NACK.
+    /// Handles a request.
     ///
     /// The names are applied even if the nonce is stale, because a client can add subscriptions
     /// while a response is in flight.
@@ -116,8 +124,16 @@ impl TypeSubscription {
         kind: Type,
         now: Duration,
         request: DiscoveryRequest,
-    ) -> Result<(bool, Option<AckResult>), XdsError> {
-        let has_new_names = self.set_names(kind, request.resource_names)?;
+    ) -> Result<RequestOutcome, XdsError> {
+        if request.resource_names.len() > NAMES_MAX {
+            return Err(XdsError::TooMany {
+                what: "resources per type",
+                max: NAMES_MAX,
+                hint: "split the subscriptions across multiple streams",
+            });
+        }
+
+        let has_new_names = self.set_names(kind, request.resource_names);
         if self.requested_at.is_none() {
             self.requested_at = Some(now);
             self.is_resumed = !request.version_info.is_empty();
@@ -132,19 +148,11 @@ impl TypeSubscription {
 
         let rejection = request.error_detail.map(|detail| detail.message);
         let ack = acked.map(|response| self.record_ack(kind, response, rejection));
-        Ok((has_new_names, ack))
+        Ok(RequestOutcome { has_new_names, ack })
     }
 
     /// Updates the subscribed names. Returns `true` if they changed or this is the first request.
-    fn set_names(&mut self, kind: Type, names: Vec<String>) -> Result<bool, XdsError> {
-        if names.len() > NAMES_MAX {
-            return Err(XdsError::TooMany {
-                what: "resources per type",
-                max: NAMES_MAX,
-                hint: "split the subscriptions across multiple streams",
-            });
-        }
-
+    fn set_names(&mut self, kind: Type, names: Vec<String>) -> bool {
         // An empty list normally subscribes to all resources. If the client previously subscribed
         // by name, however, an empty list unsubscribes from everything.
         let is_first = self.requested_at.is_none();
@@ -155,7 +163,7 @@ impl TypeSubscription {
 
         let names = names.into_iter().filter(|name| name != "*").collect();
         if !is_first && is_wildcard == self.is_wildcard && names == self.names {
-            return Ok(false);
+            return false;
         }
 
         self.is_wildcard = is_wildcard;
@@ -182,7 +190,7 @@ impl TypeSubscription {
             }
         }
 
-        Ok(true)
+        true
     }
 
     /// Records which resources in `response` the client accepted. `reason` is `Some` for a NACK.
@@ -264,12 +272,17 @@ impl TypeSubscription {
         self.last_sent.get(name)?.as_ref().map(|sent| sent.version)
     }
 
-    /// Returns whether the last sent and last acknowledged versions both have endpoints, or `None`
-    /// if either version is missing.
-    pub(super) fn has_endpoints(&self, name: &str) -> Option<bool> {
-        let last = self.last_sent.get(name)?.as_ref()?;
-        let acked = self.accepted.get(name)?;
-        Some(last.is_callable && acked.is_callable)
+    /// Returns whether the client has the resource, even if an update to it is still in flight.
+    pub(super) fn has_accepted_any_version(&self, name: &str) -> bool {
+        self.was_sent(name) && self.accepted.contains_key(name)
+    }
+
+    /// Returns whether the last sent and last acknowledged versions both have usable instances.
+    pub(super) fn is_callable(&self, name: &str) -> bool {
+        let last_sent = self.last_sent.get(name).and_then(Option::as_ref);
+        let accepted = self.accepted.get(name);
+        last_sent.is_some_and(|sent| sent.is_callable)
+            && accepted.is_some_and(|accepted| accepted.is_callable)
     }
 
     /// Returns whether a response may be sent now.
@@ -335,7 +348,7 @@ impl TypeSubscription {
 
         // Resume where the last response left off, so that a large, frequently changing service
         // can't starve the others.
-        let remaining = match self.remaining.take() {
+        let remaining = match self.resume_from.take() {
             Some(name) => contents.split_off(&name),
             None => BTreeMap::new(),
         };
@@ -346,7 +359,7 @@ impl TypeSubscription {
                     let is_new = last.is_none_or(|last| last.version != sent.version);
                     if is_new && !is_full_state && bytes >= RESPONSE_BYTES_SOFT_LIMIT {
                         self.is_due = true;
-                        self.remaining.get_or_insert(name);
+                        self.resume_from.get_or_insert(name);
                         continue;
                     }
                     last_sent.insert(name.clone(), Some(sent));
@@ -447,7 +460,7 @@ mod tests {
                 response_nonce: nonce,
                 ..DiscoveryRequest::default()
             };
-            let (_, ack) = subscription
+            let RequestOutcome { ack, .. } = subscription
                 .handle_request(kind, Duration::ZERO, request)
                 .expect("names should be within the limit");
             let accepted = ack.unwrap_or_default().accepted;
@@ -518,7 +531,8 @@ mod tests {
                 ..DiscoveryRequest::default()
             };
             let result = subscription.handle_request(Type::Route, Duration::ZERO, request);
-            let (has_new_names, _) = result.expect("names should be within the limit");
+            let RequestOutcome { has_new_names, .. } =
+                result.expect("names should be within the limit");
             (has_new_names, std::mem::take(&mut subscription.is_due))
         };
         assert_eq!(send(&[]), (true, true));

@@ -46,8 +46,8 @@ pub(super) fn transport_socket(identity: &str, source: &CertificateSource) -> Tr
 
     let context = UpstreamTlsContext {
         common_tls_context: Some(match source {
-            CertificateSource::Provider => with_provider(matcher),
-            CertificateSource::Secrets(directory) => with_secrets(directory, san_type, matcher),
+            CertificateSource::Provider => provider_context(matcher),
+            CertificateSource::Secrets(directory) => secrets_context(directory, san_type, matcher),
         }),
     };
 
@@ -60,7 +60,7 @@ pub(super) fn transport_socket(identity: &str, source: &CertificateSource) -> Tr
     }
 }
 
-fn with_provider(matcher: StringMatcher) -> CommonTlsContext {
+fn provider_context(matcher: StringMatcher) -> CommonTlsContext {
     let provider = CertificateProviderPluginInstance {
         instance_name: PROVIDER.to_owned(),
     };
@@ -75,7 +75,7 @@ fn with_provider(matcher: StringMatcher) -> CommonTlsContext {
     }
 }
 
-fn with_secrets(directory: &str, san_type: SanType, matcher: StringMatcher) -> CommonTlsContext {
+fn secrets_context(directory: &str, san_type: SanType, matcher: StringMatcher) -> CommonTlsContext {
     let secret = |name: &str| SdsSecretConfig {
         name: name.to_owned(),
         sds_config: Some(ConfigSource {

@@ -41,19 +41,19 @@ pub(super) fn tiers<'a>(
             (1.0 - split.local) * split.spillover_weight(zone, 1) / spillover.max(f64::MIN_POSITIVE)
         }
     };
-    let largest = members
+    let largest_factor = members
         .iter()
         .map(|member| factor(member.zone))
         .fold(0.0, f64::max);
 
-    let (mut used, others): (Vec<_>, Vec<_>) = members
+    let (mut first_tier, second_tier): (Vec<_>, Vec<_>) = members
         .into_iter()
         .partition(|member| factor(member.zone) > 0.0);
-    for member in &mut used {
-        let weight = f64::from(member.weight) * factor(member.zone) / largest;
+    for member in &mut first_tier {
+        let weight = f64::from(member.weight) * factor(member.zone) / largest_factor;
         member.weight = (weight.round() as u32).max(1);
     }
-    vec![used, others]
+    vec![first_tier, second_tier]
 }
 
 #[cfg(test)]
@@ -65,7 +65,7 @@ mod tests {
     fn shares(client_zone: &str, capacities: &[(&'static str, u32)]) -> Vec<(&'static str, u32)> {
         let members = capacities.iter().map(|&(zone, capacity)| Member {
             address: ([127, 0, 0, 1], 80).into(),
-            has_host_name: false,
+            has_hostname: false,
             group: "v1",
             id: None,
             zone,

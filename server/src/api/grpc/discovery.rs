@@ -66,18 +66,20 @@ impl DiscoveryService {
         }
 
         let possibly_stale = self.components.cluster.possibly_stale();
-        let first = self.components.callers.views.latest(&service);
-        let is_known = request.known_revision == first.revision();
-        let permit = match first.present() {
-            Some(present) if !is_known => present.wait_for_lookups().await,
+        let views = &self.components.callers.views;
+        let initial = views.latest(&service);
+        let needs_view = request.known_revision != initial.revision();
+        let permit = match initial.present() {
+            Some(present) if needs_view => present.wait_for_lookups().await,
             _ => None,
         };
 
         // Reread the view, which may have changed while waiting for the permit.
-        let latest = permit
-            .is_some()
-            .then(|| self.components.callers.views.latest(&service));
-        let published = latest.as_ref().unwrap_or(&first);
+        let published = if permit.is_some() {
+            &views.latest(&service)
+        } else {
+            &initial
+        };
         let Some(present) = published.present() else {
             return Err(self.components.cluster.unknown_service(&service));
         };
@@ -96,7 +98,7 @@ impl DiscoveryService {
 
         let frame = &present.encoded().frame;
         Ok(if possibly_stale {
-            convert::frame_with(frame, &STALE_FIELD)
+            convert::append_to_frame(frame, &STALE_FIELD)
         } else {
             frame.clone()
         })

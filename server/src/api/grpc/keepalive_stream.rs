@@ -18,7 +18,7 @@ use trimtab_registry::rejection::Invalid;
 use crate::api::Components;
 use crate::api::grpc::lease_cache::LeaseCache;
 use crate::api::grpc::revoked_updates::RevokedUpdates;
-use crate::auth::client_connection::ClientConnection;
+use crate::auth::client_connection::{ClientConnection, ServedCertificate};
 use crate::convert;
 use crate::errors::from_invalid;
 use crate::instances::lease::keepalive::StreamId;
@@ -75,7 +75,7 @@ impl Drop for Session {
         // instance of its service SUSPECT.
         let is_broken = !self.is_finished && !is_stopping && !self.client.is_expired();
         // Only report confirmed leases, so that a client can't flood the leader with fake ones.
-        let broken = if is_broken {
+        let broken_lease_count = if is_broken {
             self.confirmed_lease_count
         } else {
             0
@@ -84,7 +84,7 @@ impl Drop for Session {
         self.components
             .instances
             .keepalives
-            .close_stream(self.id, leases, broken);
+            .close_stream(self.id, leases, broken_lease_count);
     }
 }
 
@@ -174,12 +174,12 @@ impl Session {
     /// `None` if there's nothing new.
     fn build_lease_notice(&mut self) -> Option<KeepaliveResponse> {
         let retire = self.take_new_retirements();
-        let reused = self
+        let displaced = self
             .components
             .instances
             .keepalives
             .displaced_leases(self.leases.keys());
-        let keepalive_now: Vec<LeaseRef> = reused.iter().map(convert::lease_ref).collect();
+        let keepalive_now: Vec<LeaseRef> = displaced.iter().map(convert::lease_ref).collect();
         self.has_new_drains = true;
         let drained = self.take_drain_changes();
 
@@ -274,17 +274,19 @@ impl Session {
         }
 
         let keepalives = &self.components.instances.keepalives;
-        let first_key = keys.len();
+        let first_index = keys.len();
 
         // `moves` counts how often any lease has moved between streams. If the count hasn't changed
         // since this stream claimed a lease, this stream still holds that lease.
         let moves = keepalives.move_count();
-        let mut are_held = true;
+        let mut holds_all_leases = true;
         for lease in &request.leases {
-            let (key, held_as_of) = self.leases.get_or_insert(lease).map_err(from_invalid)?;
-            are_held &= *held_as_of == Some(moves);
+            let cached = self.leases.get_or_insert(lease).map_err(from_invalid)?;
+            let key = &cached.key;
+            holds_all_leases &= cached.claimed_at_move == Some(moves);
+
             // Check permissions only the first time a lease appears on this stream.
-            if held_as_of.is_none() {
+            if cached.claimed_at_move.is_none() {
                 self.client.require_service(&key.service)?;
                 self.client
                     .add_use(|| format!("instance {}/{}", key.service, key.instance));
@@ -304,43 +306,53 @@ impl Session {
         }
         self.permit.resize(self.leases.len().max(keys.len()))?;
 
-        // The request reports when the client's serving certificate expires, or 0 if no certificate
-        // is due for renewal. Attribute the certificate to the request's first instance.
-        let expires_at = request.served_certificate_expires_at;
-        let served = match keys.get(first_key) {
-            Some(key) if expires_at != 0 => {
-                Some((format!("{}/{}", key.service, key.instance), expires_at))
-            }
-            _ => None,
-        };
-        self.client.set_served_certificate(served);
+        self.record_served_certificate(request, keys.get(first_index));
 
-        if !are_held {
-            self.has_new_drains |= !keepalives.drained(keys.iter().skip(first_key)).is_empty();
-            let moves = keepalives.assign_leases(self.id, keys.iter().skip(first_key));
+        if !holds_all_leases {
+            self.has_new_drains |= !keepalives.drained(keys.iter().skip(first_index)).is_empty();
+            let moves = keepalives.assign_leases(self.id, keys.iter().skip(first_index));
             for lease in &request.leases {
-                let (_, held_as_of) = self.leases.get_or_insert(lease).map_err(from_invalid)?;
-                *held_as_of = Some(moves);
+                let cached = self.leases.get_or_insert(lease).map_err(from_invalid)?;
+                cached.claimed_at_move = Some(moves);
             }
         }
         Ok(())
     }
 
+    /// Records when the client's serving certificate expires, attributing the certificate to the
+    /// request's first instance.
+    fn record_served_certificate(
+        &self,
+        request: &KeepaliveRequest,
+        first_lease: Option<&LeaseKey>,
+    ) {
+        // Clients send 0 if no certificate is due for renewal.
+        let expires_at = request.served_certificate_expires_at;
+        let certificate = match first_lease {
+            Some(key) if expires_at != 0 => Some(ServedCertificate {
+                instance: format!("{}/{}", key.service, key.instance),
+                expires_at,
+            }),
+            _ => None,
+        };
+        self.client.set_served_certificate(certificate);
+    }
+
     /// Queues a response to each request, listing which of its leases were lost.
-    fn respond_to_all(&mut self, requests: Vec<KeepaliveRequest>, lost: &[LeaseKey]) {
-        self.components.instances.keepalives.forget(lost);
-        for key in lost {
+    fn respond_to_all(&mut self, requests: Vec<KeepaliveRequest>, lost_keys: &[LeaseKey]) {
+        self.components.instances.keepalives.forget(lost_keys);
+        for key in lost_keys {
             self.sent_retirements.remove(key);
             self.leases.remove(key);
         }
-        if !lost.is_empty() {
+        if !lost_keys.is_empty() {
             self.sent_retirements.shrink_to_fit();
         }
 
         // Shrinking a permit can't fail.
         let _ = self.permit.resize(self.leases.len());
 
-        let lost_names: HashSet<_> = lost
+        let lost_names: HashSet<_> = lost_keys
             .iter()
             .map(|key| (key.service.as_str(), key.instance.as_str(), key.lease.0))
             .collect();
@@ -399,12 +411,13 @@ impl Session {
         // A service stays in `sent_routes` after its last lease is gone. To bound memory, prune
         // such services once the map's size exceeds the per-stream lease limit.
         if self.sent_routes.len() > LEASES_PER_RENEWAL_MAX {
-            let held: HashSet<_> = self
+            let leased_services: HashSet<_> = self
                 .leases
                 .keys()
                 .map(|lease| lease.service.clone())
                 .collect();
-            self.sent_routes.retain(|service, _| held.contains(service));
+            self.sent_routes
+                .retain(|service, _| leased_services.contains(service));
         }
 
         let cluster = self.components.cluster.raft.cluster_id();

@@ -11,13 +11,17 @@ use trimtab_registry::rejection::Invalid;
 
 use crate::{convert, sparse_map};
 
-/// The value of the lease move counter when this stream last claimed the lease, or `None` if it
-/// never has. See [`crate::instances::lease::keepalive::KeepaliveStreams::hold`].
-pub(super) type HeldAsOf = Option<u64>;
+#[derive(Debug)]
+pub(super) struct CachedLease {
+    pub(super) key: LeaseKey,
+    /// The value of the lease move counter when this stream last claimed the lease, or `None` if it
+    /// never has.
+    pub(super) claimed_at_move: Option<u64>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct LeaseCache {
-    entries: Vec<(LeaseKey, HeldAsOf)>,
+    entries: Vec<CachedLease>,
     /// Each lease's position in `entries`.
     indexes: HashMap<LeaseKey, usize>,
     /// The position in `entries` that the next lookup checks first.
@@ -31,14 +35,14 @@ impl LeaseCache {
 
     /// Iterates over the keys in insertion order, except that removals reorder them.
     pub(super) fn keys(&self) -> impl Iterator<Item = &LeaseKey> {
-        self.entries.iter().map(|(key, _)| key)
+        self.entries.iter().map(|entry| &entry.key)
     }
 
     /// Looks up a lease, inserting it if it's new.
     pub(super) fn get_or_insert(
         &mut self,
         lease_ref: &LeaseRef,
-    ) -> Result<(&LeaseKey, &mut HeldAsOf), Invalid> {
+    ) -> Result<&mut CachedLease, Invalid> {
         let index = if self.is_at(self.next_index, lease_ref) {
             self.next_index
         } else {
@@ -51,8 +55,7 @@ impl LeaseCache {
             0
         };
 
-        let (key, held_as_of) = &mut self.entries[index];
-        Ok((key, held_as_of))
+        Ok(&mut self.entries[index])
     }
 
     pub(super) fn remove(&mut self, key: &LeaseKey) {
@@ -60,8 +63,8 @@ impl LeaseCache {
             return;
         };
         self.entries.swap_remove(index);
-        if let Some((moved, _)) = self.entries.get(index) {
-            self.indexes.insert(moved.clone(), index);
+        if let Some(moved) = self.entries.get(index) {
+            self.indexes.insert(moved.key.clone(), index);
         }
 
         sparse_map::shrink(&mut self.indexes);
@@ -77,16 +80,21 @@ impl LeaseCache {
         }
         let index = self.entries.len();
         self.indexes.insert(key.clone(), index);
-        self.entries.push((key, None));
+        self.entries.push(CachedLease {
+            key,
+            claimed_at_move: None,
+        });
         Ok(index)
     }
 
     fn is_at(&self, index: usize, lease_ref: &LeaseRef) -> bool {
-        self.entries.get(index).is_some_and(|(key, _)| {
-            key.lease.0 == lease_ref.lease
-                && key.instance.as_str() == lease_ref.instance_id
-                && key.service.as_str() == lease_ref.service
-        })
+        self.entries
+            .get(index)
+            .is_some_and(|CachedLease { key, .. }| {
+                key.lease.0 == lease_ref.lease
+                    && key.instance.as_str() == lease_ref.instance_id
+                    && key.service.as_str() == lease_ref.service
+            })
     }
 }
 
@@ -103,7 +111,7 @@ mod tests {
     }
 
     fn assert_found(cache: &mut LeaseCache, lease_ref: &LeaseRef) {
-        let (key, _) = cache.get_or_insert(lease_ref).expect("names");
+        let CachedLease { key, .. } = cache.get_or_insert(lease_ref).expect("names");
         assert_eq!(convert::lease_ref(key), *lease_ref);
     }
 

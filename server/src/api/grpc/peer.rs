@@ -32,7 +32,7 @@ use crate::monitor::cluster_status::local_status;
 use crate::monitor::rollouts;
 use crate::net::connection_limit::ConnectionLimit;
 use crate::raft::error::DeliverError;
-use crate::raft::handle::sender::VerifiedSender;
+use crate::raft::handle::sender::{SenderId, VerifiedSender};
 use crate::raft::other_clusters::OtherMember;
 use crate::raft::snapshot_receiver::SnapshotReceiver;
 use crate::raft::storage::records::Identity;
@@ -114,14 +114,14 @@ impl PeerService {
         Ok(collector.local_acks(&services).await)
     }
 
-    fn check_cluster(&self, found: u64) -> Result<(), Status> {
+    fn check_cluster(&self, sender_cluster: u64) -> Result<(), Status> {
         let expected = self.components.cluster.raft.cluster_id();
-        if found == expected {
+        if sender_cluster == expected {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
             "cluster ID mismatch: replica {} belongs to cluster {expected:016x}, but the sender \
-             belongs to {found:016x}; check the replicas' peer addresses",
+             belongs to {sender_cluster:016x}; check the replicas' peer addresses",
             self.components.cluster.id
         )))
     }
@@ -152,7 +152,10 @@ impl Peer for PeerService {
 
             client.require_replica(ReplicaId(batch.from_replica))?;
             if batch.cluster_id == handle.cluster_id() {
-                let sender = (ReplicaId(batch.from_replica), batch.from_disk);
+                let sender = SenderId {
+                    id: ReplicaId(batch.from_replica),
+                    disk_id: batch.from_disk,
+                };
                 handle
                     .check_sender(sender, &mut verified_sender)
                     .await
@@ -209,7 +212,10 @@ impl Peer for PeerService {
 
         let message = receiver.finish()?;
         client.require_replica(ReplicaId(message.from))?;
-        let sender = (ReplicaId(message.from), from_disk);
+        let sender = SenderId {
+            id: ReplicaId(message.from),
+            disk_id: from_disk,
+        };
         let mut verified_sender = VerifiedSender::default();
         handle
             .check_sender(sender, &mut verified_sender)

@@ -61,6 +61,16 @@ pub(super) struct Session {
     is_finished: bool,
 }
 
+/// The reason that [`Session::handle_requests`] returned.
+enum Requests {
+    /// No requests are queued. The task will be woken when one arrives.
+    Exhausted,
+    /// The per-poll limit was reached, so more requests may be queued.
+    LimitReached,
+    /// The caller has closed the stream.
+    Closed,
+}
+
 impl Drop for Session {
     fn drop(&mut self) {
         // Treat even a clean close as a broken stream, because the caller may still be using its
@@ -107,39 +117,21 @@ impl Session {
         }
     }
 
-    /// Handles buffered requests. Returns `true` if it stopped at the per-poll limit.
-    fn handle_requests(&mut self, context: &mut Context<'_>) -> bool {
+    /// Handles up to [`REQUESTS_PER_POLL`] queued requests.
+    fn handle_requests(&mut self, context: &mut Context<'_>) -> Result<Requests, Status> {
         for _ in 0..REQUESTS_PER_POLL {
             let request = match Pin::new(&mut self.requests).poll_next(context) {
-                Poll::Pending => return false,
-                Poll::Ready(Some(Ok(request))) => request,
-                Poll::Ready(Some(Err(status))) => {
-                    self.final_status = Some(Err(status));
-                    return false;
-                }
-                // The caller has disconnected.
-                Poll::Ready(None) => {
-                    self.final_status = Some(Ok(()));
-                    return false;
-                }
+                Poll::Pending => return Ok(Requests::Exhausted),
+                Poll::Ready(Some(request)) => request?,
+                Poll::Ready(None) => return Ok(Requests::Closed),
             };
+
             let now = self.components.cluster.started.elapsed();
-            let handled = self
-                .stream
-                .handle_request(now, request)
-                .and_then(|response| {
-                    self.permit.resize(self.stream.subscriptions())?;
-                    Ok(response)
-                });
-            match handled {
-                Ok(response) => self.responses.extend(response.map(Update::owned)),
-                Err(status) => {
-                    self.final_status = Some(Err(status));
-                    return false;
-                }
-            }
+            let response = self.stream.handle_request(now, request)?;
+            self.permit.resize(self.stream.subscriptions())?;
+            self.responses.extend(response.map(Update::owned));
         }
-        true
+        Ok(Requests::LimitReached)
     }
 
     /// Queues a `GoingAway` and ends the stream if the replica or connection is shutting down.
@@ -221,7 +213,15 @@ impl HttpBody for Session {
             }
         }
 
-        let has_more_requests = this.final_status.is_none() && this.handle_requests(context);
+        let mut has_more_requests = false;
+        if this.final_status.is_none() {
+            match this.handle_requests(context) {
+                Ok(Requests::Exhausted) => {}
+                Ok(Requests::LimitReached) => has_more_requests = true,
+                Ok(Requests::Closed) => this.final_status = Some(Ok(())),
+                Err(status) => this.final_status = Some(Err(status)),
+            }
+        }
 
         // A closing stream flushes its queued responses but sends no more updates.
         let can_send = this.final_status.is_none() || !this.responses.is_empty();

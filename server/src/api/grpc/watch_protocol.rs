@@ -249,7 +249,7 @@ impl WatchStream {
 
         self.client
             .add_use(|| format!("caller {}", sanitize_client_name(&hello.name)));
-        let caller_id = self.client.with_owner(hello.caller_id);
+        let caller_id = self.client.append_identity(hello.caller_id);
         let name = self.client.qualified_id(&hello.name);
         self.source = self.client.source_of_requests(&hello.part_of);
         debug!(caller = ?name, observer = hello.observer, "watch started");
@@ -518,7 +518,7 @@ impl Update {
     pub fn framed(self, possibly_stale: bool) -> Bytes {
         match self {
             Update::Shared(frame) if !possibly_stale => frame,
-            Update::Shared(frame) => convert::frame_with(&frame, &STALE_FIELD),
+            Update::Shared(frame) => convert::append_to_frame(&frame, &STALE_FIELD),
             Update::Owned(kind) => convert::frame(&WatchResponse {
                 kind: Some(*kind),
                 possibly_stale,

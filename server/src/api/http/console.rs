@@ -70,10 +70,12 @@ pub(crate) async fn page(uri: Uri) -> Html<String> {
     Html(include_str!("../../../console/index.html").replace("\"assets/", &assets))
 }
 
-pub(crate) async fn asset(uri: Uri, request: HeaderMap) -> Result<Response, HttpError> {
+pub(crate) async fn asset(uri: Uri, request_headers: HeaderMap) -> Result<Response, HttpError> {
     let requested = uri.path().strip_prefix("/assets/");
-    let found = ASSETS.iter().find(|(name, _)| Some(*name) == requested);
-    let (name, content) = found.ok_or_else(|| Status::not_found("file not found"))?;
+    let (name, content) = ASSETS
+        .iter()
+        .find(|(name, _)| Some(*name) == requested)
+        .ok_or_else(|| Status::not_found("file not found"))?;
 
     let content_type = match name.rsplit('.').next() {
         Some("css") => "text/css; charset=utf-8",
@@ -89,9 +91,9 @@ pub(crate) async fn asset(uri: Uri, request: HeaderMap) -> Result<Response, Http
         (ETAG, &tag),
     ];
 
-    let is_cached = request
+    let is_cached = request_headers
         .get(IF_NONE_MATCH)
-        .is_some_and(|known| *known == tag);
+        .is_some_and(|cached_tag| *cached_tag == tag);
     if is_cached {
         return Ok((StatusCode::NOT_MODIFIED, headers).into_response());
     }

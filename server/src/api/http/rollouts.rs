@@ -59,6 +59,26 @@ pub(crate) struct Promote {
     all: bool,
 }
 
+impl From<Pause> for Preconditions {
+    fn from(body: Pause) -> Preconditions {
+        Preconditions {
+            expected_id: body.expected_id,
+            group: body.group,
+            checked_step: None,
+        }
+    }
+}
+
+impl From<Promote> for Preconditions {
+    fn from(body: Promote) -> Preconditions {
+        Preconditions {
+            expected_id: body.expected_id,
+            group: body.group,
+            checked_step: None,
+        }
+    }
+}
+
 pub(crate) async fn list(
     State(components): State<Components>,
     Query(ListQuery { service }): Query<ListQuery>,
@@ -116,21 +136,14 @@ pub(crate) async fn pause(
     State(components): State<Components>,
     change: Change<Pause>,
 ) -> JsonResult<UpdateRolloutResponse> {
-    update(&components, RolloutAction::Pause, change, |body| {
-        Preconditions {
-            expected_id: body.expected_id,
-            group: body.group,
-            checked_step: None,
-        }
-    })
-    .await
+    update(&components, RolloutAction::Pause, change).await
 }
 
 pub(crate) async fn resume(
     State(components): State<Components>,
     change: Change<Preconditions>,
 ) -> JsonResult<UpdateRolloutResponse> {
-    update(&components, RolloutAction::Resume, change, |body| body).await
+    update(&components, RolloutAction::Resume, change).await
 }
 
 pub(crate) async fn promote(
@@ -142,32 +155,26 @@ pub(crate) async fn promote(
     } else {
         RolloutAction::Promote
     };
-    update(&components, action, change, |body| Preconditions {
-        expected_id: body.expected_id,
-        group: body.group,
-        checked_step: None,
-    })
-    .await
+    update(&components, action, change).await
 }
 
 pub(crate) async fn abort(
     State(components): State<Components>,
     change: Change<Preconditions>,
 ) -> JsonResult<UpdateRolloutResponse> {
-    update(&components, RolloutAction::Abort, change, |body| body).await
+    update(&components, RolloutAction::Abort, change).await
 }
 
-async fn update<T>(
+async fn update<T: Into<Preconditions>>(
     components: &Components,
     action: RolloutAction,
     change: Change<T>,
-    conditions: fn(T) -> Preconditions,
 ) -> JsonResult<UpdateRolloutResponse> {
     let Preconditions {
         expected_id,
         group,
         checked_step,
-    } = conditions(change.body);
+    } = change.body.into();
 
     // Validate the name here, because an empty string would silently disable the precondition.
     let group = group

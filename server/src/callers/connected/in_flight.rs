@@ -22,6 +22,19 @@ pub const LONG_REQUESTS_ID: &str = "long calls";
 /// one missed export.
 const LONG_REQUESTS_TTL: Duration = Duration::from_secs(3);
 
+/// A group's long-running requests, according to one Envoy export.
+#[derive(Debug)]
+pub(super) struct LongRequests {
+    count: u64,
+    reported_at: Duration,
+}
+
+impl LongRequests {
+    fn is_fresh(&self, now: Duration) -> bool {
+        now < self.reported_at + LONG_REQUESTS_TTL
+    }
+}
+
 impl ConnectedCallers {
     /// Registers a load report stream. This doesn't add to the caller count, because the caller was
     /// already counted when it opened its xDS stream.
@@ -45,18 +58,16 @@ impl ConnectedCallers {
             return;
         };
 
-        for (group, requests) in requests {
-            let key = (group.0.clone(), connection);
-            if requests > 0 {
-                caller.in_flight.insert(group, requests);
-                table.with_in_flight.insert(key);
-            } else if caller.in_flight.remove(&group).is_some()
-                && !caller
-                    .in_flight
-                    .keys()
-                    .any(|(service, _)| *service == key.0)
-            {
-                table.with_in_flight.remove(&key);
+        for ((service, group), count) in requests {
+            let key = (service.clone(), group);
+            if count > 0 {
+                caller.in_flight.insert(key, count);
+                table.with_in_flight.insert((service, connection));
+            } else if caller.in_flight.remove(&key).is_some() {
+                let has_other_groups = caller.in_flight.keys().any(|(name, _)| *name == service);
+                if !has_other_groups {
+                    table.with_in_flight.remove(&(service, connection));
+                }
             }
         }
         sparse_map::shrink(&mut caller.in_flight);
@@ -66,11 +77,11 @@ impl ConnectedCallers {
     pub fn replace_in_flight(&self, connection: ConnectionId, requests: RequestsByGroup) {
         let table = &mut *self.lock();
         if let Some(reporter) = table.reporters.get_mut(&connection) {
-            let caller = |(service, _): &(ServiceName, GroupName)| (service.clone(), connection);
-            for before in reporter.in_flight.keys().map(caller) {
-                table.with_in_flight.remove(&before);
+            let index_key = |(service, _): &(ServiceName, GroupName)| (service.clone(), connection);
+            for key in reporter.in_flight.keys().map(index_key) {
+                table.with_in_flight.remove(&key);
             }
-            table.with_in_flight.extend(requests.keys().map(caller));
+            table.with_in_flight.extend(requests.keys().map(index_key));
             reporter.in_flight = requests;
         }
     }
@@ -82,15 +93,18 @@ impl ConnectedCallers {
     pub fn set_long_requests(&self, now: Duration, requests: RequestsByGroup) {
         let services = &mut self.lock().long_requests;
         services.retain(|_, groups| {
-            groups.retain(|_, (_, at)| now < *at + LONG_REQUESTS_TTL);
+            groups.retain(|_, long_requests| long_requests.is_fresh(now));
             !groups.is_empty()
         });
 
-        for ((service, group), requests) in requests {
-            services
-                .entry(service)
-                .or_default()
-                .insert(group, (requests, now));
+        for ((service, group), count) in requests {
+            services.entry(service).or_default().insert(
+                group,
+                LongRequests {
+                    count,
+                    reported_at: now,
+                },
+            );
         }
     }
 
@@ -109,7 +123,7 @@ impl ConnectedCallers {
             .take_while(|(called_service, _)| called_service == service);
 
         let mut entries = Vec::new();
-        let mut others: BTreeMap<&GroupName, u64> = BTreeMap::new();
+        let mut anonymous_totals: BTreeMap<&GroupName, u64> = BTreeMap::new();
         let entry = |id: &str, name: &str, group: &GroupName, requests| RequestsInFlight {
             caller_id: id.to_owned(),
             name: name.to_owned(),
@@ -118,25 +132,30 @@ impl ConnectedCallers {
             requests,
         };
         for caller in callers.filter_map(|(_, connection)| table.caller(*connection)) {
-            let groups = caller.in_flight.iter();
-            for ((_, group), requests) in
-                groups.filter(|((called_service, _), _)| called_service == service)
-            {
+            for ((called_service, group), requests) in &caller.in_flight {
+                if called_service != service {
+                    continue;
+                }
                 if entries.len() < NAMED_MAX {
                     entries.push(entry(&caller.id, &caller.name, group, *requests));
                 } else {
-                    let sum = others.entry(group).or_default();
+                    let sum = anonymous_totals.entry(group).or_default();
                     *sum = sum.saturating_add(*requests);
                 }
             }
         }
 
-        for (group, (requests, at)) in table.long_requests.get(service).into_iter().flatten() {
-            if now < *at + LONG_REQUESTS_TTL {
-                entries.push(entry(LONG_REQUESTS_ID, "an Envoy", group, *requests));
+        for (group, long_requests) in table.long_requests.get(service).into_iter().flatten() {
+            if long_requests.is_fresh(now) {
+                entries.push(entry(
+                    LONG_REQUESTS_ID,
+                    "an Envoy",
+                    group,
+                    long_requests.count,
+                ));
             }
         }
-        for (group, requests) in others {
+        for (group, requests) in anonymous_totals {
             entries.push(entry("", "other callers", group, requests));
         }
         entries

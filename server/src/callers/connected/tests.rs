@@ -152,7 +152,7 @@ fn identity_with_too_many_broken_streams_hides_only_its_own_callers() {
         }
         callers.mark_broken(now, connection, Some(&identity.into()));
     };
-    let callers = |now| callers.count_of(now, &service("catalog"), 0).callers;
+    let callers = |now| callers.count_acks(now, &service("catalog"), 0).callers;
     let many = (0..BROKEN_ENTRIES_MAX).map(|number| format!("s{number}"));
     open_and_break(at(0), "eve", many.collect());
     for identity in ["eve", "web"] {

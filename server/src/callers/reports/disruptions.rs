@@ -24,10 +24,16 @@ pub struct Disruptions(Mutex<Events>);
 #[derive(Debug, Default)]
 struct Events {
     /// Route changes within the last [`SETTLE_TIME`], oldest first.
-    route_changes: VecDeque<(Duration, ServiceName)>,
+    route_changes: VecDeque<RouteChange>,
     /// Services in which an active group has no ready instances.
     unserved_services: HashSet<ServiceName>,
     capacity_losses: HashMap<ServiceName, CapacityLoss>,
+}
+
+#[derive(Debug)]
+struct RouteChange {
+    at: Duration,
+    service: ServiceName,
 }
 
 /// Instance failures in a service with a single active group.
@@ -47,12 +53,15 @@ impl Disruptions {
         // route may use a different group.
         events.capacity_losses.remove(service);
 
-        while let Some((at, _)) = events.route_changes.front()
-            && now.saturating_sub(*at) >= SETTLE_TIME
+        while let Some(oldest) = events.route_changes.front()
+            && now.saturating_sub(oldest.at) >= SETTLE_TIME
         {
             events.route_changes.pop_front();
         }
-        events.route_changes.push_back((now, service.clone()));
+        events.route_changes.push_back(RouteChange {
+            at: now,
+            service: service.clone(),
+        });
     }
 
     /// Sets whether the service is fully served, meaning that every active group has a ready
@@ -107,9 +116,9 @@ impl Disruptions {
     pub fn time_until_settled(&self, now: Duration, service: &ServiceName) -> Duration {
         let events = self.0.lock();
         let mut newest_first = events.route_changes.iter().rev();
-        let last_change = newest_first.find(|(_, name)| name == service);
-        last_change.map_or(Duration::ZERO, |(at, _)| {
-            SETTLE_TIME.saturating_sub(now.saturating_sub(*at))
+        let last_change = newest_first.find(|change| change.service == *service);
+        last_change.map_or(Duration::ZERO, |change| {
+            SETTLE_TIME.saturating_sub(now.saturating_sub(change.at))
         })
     }
 }

@@ -77,7 +77,8 @@ impl HangLimits {
         Duration::from_secs(highest.unwrap_or_else(|| limit_above(LONG_POLL_LATENCY)))
     }
 
-    /// Returns this replica's learned limits, in seconds, to share with its peers.
+    /// Discards old latencies if the period has ended, then returns this replica's learned limits,
+    /// in seconds, to share with its peers.
     pub(crate) fn refresh_learned_limits(&mut self, now: Duration) -> BTreeMap<String, u64> {
         if now >= self.period_start + PERIOD {
             self.period_start = now;

@@ -237,8 +237,10 @@ impl Reports {
 
     fn is_drained(&self, now: Duration, subject: &Subject) -> bool {
         let drained = self.drained.lock();
-        let found = drained.get(&subject.service).zip(subject.called.as_ref());
-        found.is_some_and(|(groups, group)| groups.contains(now, group))
+        match (drained.get(&subject.service), &subject.called) {
+            (Some(groups), Some(group)) => groups.contains(now, group),
+            _ => false,
+        }
     }
 
     /// Updates which of a service's groups are drained.
@@ -338,7 +340,10 @@ impl Reports {
             let service = services.get(name)?;
             let by_weight = rows(&service.by_weight);
             let by_name = rows(&service.by_name);
-            (!by_weight.is_empty() || !by_name.is_empty()).then(|| ServiceLoadTotals {
+            if by_weight.is_empty() && by_name.is_empty() {
+                return None;
+            }
+            Some(ServiceLoadTotals {
                 service: name.to_string(),
                 by_weight,
                 by_name,
@@ -488,15 +493,15 @@ fn group_message(now: Duration, called: &TargetGroup, series: &Series) -> LoadTo
 
 /// Evicts the lowest-ranked entry if the map is full.
 fn evict_if_full<K: Clone + Eq + Hash, V, R: Ord>(
-    counts: &mut HashMap<K, V>,
+    entries: &mut HashMap<K, V>,
     rank: impl Fn(&V) -> R,
 ) {
-    if counts.len() < TRACKED_ENTRIES_MAX {
+    if entries.len() < TRACKED_ENTRIES_MAX {
         return;
     }
-    let lowest_ranked = counts.iter().min_by_key(|(_, count)| rank(count));
+    let lowest_ranked = entries.iter().min_by_key(|(_, entry)| rank(entry));
     if let Some(lowest_ranked) = lowest_ranked.map(|(key, _)| key.clone()) {
-        counts.remove(&lowest_ranked);
+        entries.remove(&lowest_ranked);
     }
 }
 

@@ -62,7 +62,7 @@ impl Step {
             && !instances.is_empty()
             && instances
                 .keys()
-                .all(|id| is_routine(old.instances.get(id), new.instances.get(id)));
+                .all(|id| is_routine_change(old.instances.get(id), new.instances.get(id)));
 
         Step {
             from: old.revision.0,
@@ -106,15 +106,15 @@ impl Step {
 
         self.groups.extend(groups.iter().cloned());
         for (id, extent) in instances {
-            let known = self.instances.entry(id.clone()).or_insert(*extent);
-            *known = (*known).max(*extent);
+            let merged_extent = self.instances.entry(id.clone()).or_insert(*extent);
+            *merged_extent = (*merged_extent).max(*extent);
         }
     }
 }
 
 /// Returns whether an instance change is routine, meaning that no command waits for callers to
 /// acknowledge it. Removals, drains and operator overrides are not routine.
-fn is_routine(before: Option<&Arc<Instance>>, after: Option<&Arc<Instance>>) -> bool {
+fn is_routine_change(before: Option<&Arc<Instance>>, after: Option<&Arc<Instance>>) -> bool {
     let set_by_operator =
         |instance: &Instance| (instance.force_drained, instance.capacity_override);
     after.is_some_and(|after| {

@@ -8,7 +8,7 @@ use trimtab_registry::instance::Instance;
 use trimtab_registry::view::ServiceView;
 
 use crate::callers::views::delta::{Extent, Step};
-use crate::convert::{self, group_state, instance, status};
+use crate::convert::{self, group_state};
 
 /// An encoded view.
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ pub fn encode_view(view: &ServiceView) -> Encoded {
     message.instances = view
         .instances
         .iter()
-        .map(|registered| instance(registered))
+        .map(|instance| convert::instance(instance))
         .collect();
 
     let mut update = trimtab_proto::view::encode(message);
@@ -94,10 +94,10 @@ fn delta(step: &Step, view: &ServiceView, digest: u64) -> v1::ViewDelta {
     for (id, extent) in &step.instances {
         match (view.instances.get(id), extent) {
             (None, _) => delta.removed_instances.push(id.to_string()),
-            (Some(registered), Extent::Full) => delta.instances.push(instance(registered)),
-            (Some(registered), Extent::Status) => delta.statuses.push(v1::InstanceStatusChange {
+            (Some(instance), Extent::Full) => delta.instances.push(convert::instance(instance)),
+            (Some(instance), Extent::Status) => delta.statuses.push(v1::InstanceStatusChange {
                 id: id.to_string(),
-                status: status(registered.status()).into(),
+                status: convert::status(instance.status()).into(),
             }),
         }
     }
@@ -108,8 +108,8 @@ pub(crate) fn head_digest(view: &ServiceView) -> u64 {
     trimtab_proto::digest::head(&head(view))
 }
 
-pub(crate) fn instance_digest(registered: &Instance) -> u64 {
-    trimtab_proto::digest::instance(&instance(registered))
+pub(crate) fn instance_digest(instance: &Instance) -> u64 {
+    trimtab_proto::digest::instance(&convert::instance(instance))
 }
 
 /// Converts a view to its wire message, omitting the instances.

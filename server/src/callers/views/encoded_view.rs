@@ -87,13 +87,13 @@ struct EncoderLocks {
 }
 
 impl PublishedView {
-    /// Creates a published view, extending the step history from `before` if given.
-    pub(crate) fn after(
-        before: Option<&PublishedView>,
+    /// Creates a published view, extending the step history from `previous` if given.
+    pub(crate) fn new(
+        previous: Option<&PublishedView>,
         view: ServiceView,
         caller_count: usize,
     ) -> PublishedView {
-        let before = before.filter(|before| before.view.revision < view.revision);
+        let previous = previous.filter(|previous| previous.view.revision < view.revision);
         let mut published = PublishedView {
             view,
             caller_count,
@@ -104,8 +104,8 @@ impl PublishedView {
             deltas: Mutex::default(),
             groups: Mutex::default(),
         };
-        if let Some(before) = before {
-            published.extend_history(before);
+        if let Some(previous) = previous {
+            published.extend_history(previous);
         }
         published
     }
@@ -117,21 +117,21 @@ impl PublishedView {
         }
     }
 
-    /// Copies the history from `before` and appends the changes between `before` and this view.
+    /// Copies the history from `previous` and appends the changes between `previous` and this view.
     /// Drops the oldest steps if the history exceeds its limits.
-    fn extend_history(&mut self, before: &PublishedView) {
-        let step = Step::between(&before.view, &self.view);
+    fn extend_history(&mut self, previous: &PublishedView) {
+        let step = Step::between(&previous.view, &self.view);
 
         // The digest is a sum, so it can be updated incrementally. If no caller needed the previous
         // view's digest, don't compute this view's digest yet either.
-        if let Some(digest) = before.digest.get() {
+        if let Some(digest) = previous.digest.get() {
             let digest = digest
-                .wrapping_sub(before.partial_digest(&step))
+                .wrapping_sub(previous.partial_digest(&step))
                 .wrapping_add(self.partial_digest(&step));
             self.digest = OnceLock::from(digest);
         }
 
-        self.steps = before.steps.clone();
+        self.steps = previous.steps.clone();
         self.steps.push_back(Arc::new(step));
 
         let changed_max =
@@ -222,7 +222,7 @@ impl PublishedView {
             return Some(Arc::clone(cached));
         }
 
-        let mut view = PublishedView::after(None, self.view.for_group(group)?, 0);
+        let mut view = PublishedView::new(None, self.view.for_group(group)?, 0);
         view.share_encoder(Some(self));
         let published = Arc::new(Published::Present(Box::new(view)));
         groups.insert(group.clone(), Arc::clone(&published));
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn group_view_is_cached() {
         let view = Catalog::with(&[("v1", 1), ("v2", 1)]).view();
-        let service = PublishedView::after(None, view, 0);
+        let service = PublishedView::new(None, view, 0);
         let group = |name| service.group_view(&GroupName::parse(name).expect("valid"));
         let (first, second) = (group("v1").expect("known"), group("v1").expect("known"));
         assert!(Arc::ptr_eq(&first, &second));
@@ -295,8 +295,8 @@ mod tests {
     #[tokio::test]
     async fn large_view_lookups_queue_until_encoded() {
         let view = Catalog::with(&[("v1", LARGE_VIEW_INSTANCES as _)]).view();
-        let old = PublishedView::after(None, view.clone(), 0);
-        let mut new = PublishedView::after(None, view, 0);
+        let old = PublishedView::new(None, view.clone(), 0);
+        let mut new = PublishedView::new(None, view, 0);
         new.share_encoder(Some(&old));
         let _first = old.wait_for_lookups().await;
         assert!(new.wait_for_lookups().now_or_never().is_none());
@@ -307,11 +307,11 @@ mod tests {
     #[test]
     fn caller_of_a_large_service_gets_a_delta_after_hundreds_of_changes() {
         let mut catalog = Catalog::with(&[("v1", 1_000)]);
-        let mut published = PublishedView::after(None, catalog.view(), 0);
+        let mut published = PublishedView::new(None, catalog.view(), 0);
         let first = published.view.revision.0;
         for number in 0..400 {
             catalog.deregister(&format!("v1-{number}"));
-            published = PublishedView::after(Some(&published), catalog.view(), 0);
+            published = PublishedView::new(Some(&published), catalog.view(), 0);
             // After 333 removals, the delta would exceed half of the remaining instance count.
             assert_eq!(published.delta_since(first).is_some(), number < 333);
         }
@@ -321,10 +321,10 @@ mod tests {
     fn full_delta_cache_falls_back_to_the_full_view() {
         let mut view = Catalog::with(&[("v1", 1)]).view();
         let first = view.revision.0;
-        let mut published = PublishedView::after(None, view.clone(), 0);
+        let mut published = PublishedView::new(None, view.clone(), 0);
         for _ in 0..3 {
             view.revision.0 += 1;
-            published = PublishedView::after(Some(&published), view.clone(), 0);
+            published = PublishedView::new(Some(&published), view.clone(), 0);
         }
         assert!(published.delta_since(first).is_some());
         let large = Bytes::from(vec![0; DELTAS_BYTES_MAX]);

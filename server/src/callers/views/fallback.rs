@@ -87,10 +87,15 @@ impl Coverage<'_> {
 
         // Presume that suspects are alive if nothing is READY, or if there are so many that they've
         // probably just lost contact with the registry.
-        let ready = first_level(&groups, |group| group.ready_capacity);
-        let known = first_level(&groups, |group| group.capacity);
-        let trusts_suspect = ready == Level::Nothing || should_trust_suspects(&groups, known);
-        let level = if trusts_suspect { known } else { ready };
+        let ready_level = first_level(&groups, |group| group.ready_capacity);
+        let level_with_suspects = first_level(&groups, |group| group.capacity);
+        let trusts_suspect =
+            ready_level == Level::Nothing || should_trust_suspects(&groups, level_with_suspects);
+        let level = if trusts_suspect {
+            level_with_suspects
+        } else {
+            ready_level
+        };
 
         for group in &mut groups {
             let capacity = if trusts_suspect {

@@ -12,15 +12,19 @@ use crate::callers::views::notifier::Notifier;
 /// unrelated request.
 const WAKE_BATCH: usize = 64;
 
-/// A listener's sort key: the client's port and a sequence number. Sorting by port wakes a
-/// connection's streams together, so their updates can share a system call.
-pub(super) type Position = (u16, u64);
+/// A listener's sort key. Sorting by the client's port first wakes a connection's streams together,
+/// so their updates can share a system call.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct Position {
+    port: u16,
+    sequence: u64,
+}
 
 /// A service's subscribers.
 #[derive(Debug, Default)]
 pub(super) struct Listeners {
     /// The sequence number for the next listener.
-    next: u64,
+    next_sequence: u64,
     by_position: BTreeMap<Position, Arc<Listener>>,
     /// The pass in progress, or `None` if every listener has been woken since the last change.
     pass: Option<Pass>,
@@ -50,8 +54,11 @@ pub(super) struct Listener {
 
 impl Listeners {
     pub(super) fn add(&mut self, listener: Arc<Listener>) -> Position {
-        let position = (listener.notifier.port, self.next);
-        self.next += 1;
+        let position = Position {
+            port: listener.notifier.port,
+            sequence: self.next_sequence,
+        };
+        self.next_sequence += 1;
         self.by_position.insert(position, listener);
         position
     }
@@ -74,8 +81,12 @@ impl Listeners {
             pass.needs_rerun |= pass.next > Position::default();
             return false;
         }
-        self.pass = (!self.by_position.is_empty()).then(Pass::default);
-        self.pass.is_some()
+        if self.is_empty() {
+            return false;
+        }
+
+        self.pass = Some(Pass::default());
+        true
     }
 
     /// Wakes the next batch of listeners. Returns `true` if more remain.

@@ -176,7 +176,7 @@ impl Views {
             .and_then(|published| published.present())
         {
             Some(group) => {
-                let mut view = PublishedView::after(before, group.view.clone(), callers);
+                let mut view = PublishedView::new(before, group.view.clone(), callers);
                 view.share_encoder(Some(group));
                 Published::Present(Box::new(view))
             }
@@ -216,13 +216,13 @@ impl Views {
         notifier: &Arc<Notifier>,
     ) -> Subscription {
         let listener = Arc::new(Listener::new(service, notifier));
-        // An unknown name may refer to a group. Create the entry as stale, so that the first read
-        // computes the group's view.
-        let unknown = || WatchedService::new(1);
 
         // Add the listener under the entry lock, so that `remove_if_unused` can't remove the
         // entry first.
-        let entry = self.services.entry(service.clone()).or_insert_with(unknown);
+        let entry = self
+            .services
+            .entry(service.clone())
+            .or_insert_with(WatchedService::stale);
         let watched = Arc::clone(&entry);
         let position = watched.listeners().add(Arc::clone(&listener));
         drop(entry);
@@ -319,7 +319,7 @@ impl Views {
 
     /// Republishes every view after the whole registry has been replaced.
     pub fn replace(&self, registry: &Registry) {
-        let known: Vec<ServiceName> = registry
+        let registered: Vec<ServiceName> = registry
             .services()
             .map(|service| service.name().clone())
             .collect();
@@ -329,7 +329,7 @@ impl Views {
             .map(|entry| entry.key().clone())
             .filter(|name| registry.service(name).is_none())
             .collect();
-        self.publish(registry, known.iter().chain(&removed));
+        self.publish(registry, registered.iter().chain(&removed));
     }
 
     fn publish_view(&self, service: &ServiceName, view: ServiceView) {
@@ -351,7 +351,7 @@ impl Views {
 
         // Skip computing the delta if there are no subscribers.
         let base = if callers > 0 { before } else { None };
-        let mut published = PublishedView::after(base, view, callers);
+        let mut published = PublishedView::new(base, view, callers);
         published.share_encoder(before);
         self.set_latest(service, Published::Present(Box::new(published)));
     }
@@ -364,9 +364,11 @@ impl Views {
     }
 
     fn set_latest(&self, service: &ServiceName, published: Published) {
-        let absent = || WatchedService::new(0);
         let exists = published.is_service();
-        let entry = self.services.entry(service.clone()).or_insert_with(absent);
+        let entry = self
+            .services
+            .entry(service.clone())
+            .or_insert_with(WatchedService::absent);
         // Replace the view while holding the entry lock, so that the entry can't be removed
         // concurrently.
         let before = entry.replace(published);
@@ -420,11 +422,19 @@ async fn requeue() {
 // === impl WatchedService ===
 
 impl WatchedService {
-    fn new(group_changes: u64) -> Arc<WatchedService> {
+    /// Creates the entry for an unknown name, which may refer to a group. The entry starts out
+    /// stale, so that the first read computes the group's view.
+    fn stale() -> Arc<WatchedService> {
+        let watched = WatchedService::absent();
+        watched.group_changes.fetch_add(1, Ordering::Release);
+        watched
+    }
+
+    fn absent() -> Arc<WatchedService> {
         Arc::new(WatchedService {
             latest: RwLock::new(Arc::new(Published::Absent(0))),
             listeners: Mutex::default(),
-            group_changes: AtomicU64::new(group_changes),
+            group_changes: AtomicU64::new(0),
             computed_changes: AtomicU64::new(0),
             computing: Mutex::default(),
         })

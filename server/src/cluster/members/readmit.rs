@@ -10,11 +10,11 @@ use trimtab_proto::v1::{ReadmitReplicaRequest, ReadmitReplicaResponse};
 use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::text::Identity;
 
-use super::{change_members, check_not_removed_since, identify_new_replica, members};
+use super::{change_members, check_not_removed_since, current_members, identify_new_replica};
 use crate::cluster::Cluster;
 use crate::raft::conf_change::{Change, ChangeError};
 use crate::raft::error::ProposeError;
-use crate::raft::membership::{Member, Membership};
+use crate::raft::membership::{Contact, Membership};
 
 /// Removes the member whose disk was lost and adds the waiting replica as a learner. Runs on the
 /// leader.
@@ -24,20 +24,20 @@ pub(super) async fn readmit(
     identity: Identity,
 ) -> Result<ReadmitReplicaResponse, Status> {
     let id = ReplicaId(request.id);
-    let known = cluster.raft.status().borrow().members.clone();
-    let old_disk = known.membership.get(id).map(|member| member.disk_id);
+    let members = cluster.raft.status().borrow().members.clone();
+    let old_disk = members.membership.get(id).map(|member| member.disk_id);
 
     let mut steps = Vec::new();
     if !is_running_with_disk(&cluster, id, old_disk).await {
         // Find the replacement before removing the old member, so that a mistaken request can't
         // remove a member that is merely down.
-        let member = find_waiting_replica(&cluster, &known.membership, &request).await?;
+        let member = find_waiting_replica(&cluster, &members.membership, &request).await?;
         let lost_disk = old_disk.filter(|disk_id| *disk_id != member.disk_id);
         if let Some(disk_id) = lost_disk {
             steps.push(Change::RemoveDisk { id, disk_id });
         }
         steps.push(Change::Add { id, member });
-    } else if !known.is_learner(id) {
+    } else if !members.is_learner(id) {
         return Err(Status::failed_precondition(format!(
             "replica {id} is a running voter with its data intact and doesn't need readmission. \
              To replace its data, first restart it with an empty data directory"
@@ -53,7 +53,7 @@ pub(super) async fn readmit(
     }
     Ok(ReadmitReplicaResponse {
         changed,
-        members: members(&cluster),
+        members: current_members(&cluster),
         id: request.id,
     })
 }
@@ -70,11 +70,11 @@ async fn is_running_with_disk(cluster: &Cluster, id: ReplicaId, disk_id: Option<
 /// Returns the waiting replica's address and new disk ID, after checking that it can be added.
 async fn find_waiting_replica(
     cluster: &Cluster,
-    known: &Membership,
+    membership: &Membership,
     request: &ReadmitReplicaRequest,
-) -> Result<Member, Status> {
+) -> Result<Contact, Status> {
     let id = ReplicaId(request.id);
-    let address = match (cluster.peers.address(id), known.former_address(id)) {
+    let address = match (cluster.peers.address(id), membership.former_address(id)) {
         _ if !request.address.is_empty() => request.address.clone(),
         (Some(address), _) => address,
         // Prefer the configured address, since the replica may have moved after its address was
@@ -91,14 +91,14 @@ async fn find_waiting_replica(
         }
     };
 
-    let (found, member) = identify_new_replica(cluster, &address).await?;
-    if found != id {
+    let (actual_id, member) = identify_new_replica(cluster, &address).await?;
+    if actual_id != id {
         return Err(Status::failed_precondition(format!(
-            "expected replica {id} at {address}, but found replica {found}. Retry later if the \
-             DNS record is stale, or pass the correct --address"
+            "expected replica {id} at {address}, but found replica {actual_id}. Retry later if \
+             the DNS record is stale, or pass the correct --address"
         )));
     }
-    if known.was_removed(member.disk_id) {
+    if membership.was_removed(member.disk_id) {
         return Err(ProposeError::Members(ChangeError::DiskRemoved { id }).into());
     }
     Ok(member)

@@ -34,7 +34,7 @@ pub(super) const LEASES_PER_COMMAND_MAX: usize = 512;
 pub struct Leases {
     settings: LeaseSettings,
     /// The current Raft term, if this replica is the leader.
-    leading: Option<u64>,
+    raft_term: Option<u64>,
     leader_term: LeaderTerm,
     /// All leases, each with its next scheduled check. A routine keepalive doesn't reschedule the
     /// check. Instead, the check finds that the lease was renewed and schedules a later check.
@@ -42,7 +42,7 @@ pub struct Leases {
     /// Number of leases that are suspect in the applied state.
     suspects: usize,
     /// Leases whose address has since been registered by another process.
-    reused: BTreeSet<LeaseKey>,
+    displaced: BTreeSet<LeaseKey>,
     pub(super) stats: HashMap<ServiceName, ExpiryStats>,
     /// Services that have leases due for removal or are under mass-expiry protection.
     pub(super) unsettled: BTreeSet<ServiceName>,
@@ -112,7 +112,7 @@ impl Leases {
     /// as renewed at `now`.
     pub fn reset(&mut self, now: LeaseTime, registry: &Registry) {
         *self = Self {
-            leading: self.leading,
+            raft_term: self.raft_term,
             leader_term: self.leader_term,
             ..Self::new(self.settings)
         };
@@ -140,9 +140,9 @@ impl Leases {
     /// Every lease gets a full TTL from `now`, unless another process has registered its address.
     pub fn become_leader(&mut self, now: LeaseTime, term: u64) {
         self.become_follower();
-        self.leading = Some(term);
+        self.raft_term = Some(term);
         self.leader_term.since = now;
-        for key in std::mem::take(&mut self.reused) {
+        for key in std::mem::take(&mut self.displaced) {
             self.on_address_reused(now, key);
         }
     }
@@ -151,12 +151,12 @@ impl Leases {
     ///
     /// These must be renewed within `address_grace`, and again after every leader change.
     pub fn displaced_leases(&self) -> &BTreeSet<LeaseKey> {
-        &self.reused
+        &self.displaced
     }
 
     /// Steps down as the leader, canceling any mass-expiry protection.
     pub fn become_follower(&mut self) {
-        self.leading = None;
+        self.raft_term = None;
         self.leader_term.number += 1;
         for service in std::mem::take(&mut self.unsettled) {
             let Some(stats) = self.stats.get_mut(&service) else {
@@ -213,7 +213,7 @@ impl Leases {
     /// A lease isn't proposed again until the command is applied or `retry` has elapsed.
     pub fn propose(&mut self, now: LeaseTime) -> Option<Command> {
         let mut changes = ExpireLeases {
-            term: self.leading?,
+            term: self.raft_term?,
             ..ExpireLeases::default()
         };
         self.run_scheduled_checks(now, &mut changes);
@@ -243,18 +243,19 @@ impl Leases {
 
     fn on_address_reused(&mut self, now: LeaseTime, key: LeaseKey) {
         self.require_renewal(&key, now.after(self.settings.address_grace), None);
-        self.reused.insert(key);
+        self.displaced.insert(key);
     }
 
     /// Requires a keepalive before `deadline`, bringing the lease's next check forward if
     /// necessary.
     fn require_renewal(&mut self, key: &LeaseKey, deadline: LeaseTime, via: Option<ReplicaId>) {
-        let mut is_sooner = false;
+        let mut must_reschedule = false;
         self.update(key, |lease| {
-            let is_later = matches!(lease.next_check, NextCheck::At(later) if later > deadline);
-            is_sooner = lease.require_renewal(deadline, via) && is_later;
+            let is_check_too_late = matches!(lease.next_check, NextCheck::At(at) if at > deadline);
+            let is_required = lease.require_renewal(deadline, via);
+            must_reschedule = is_required && is_check_too_late;
         });
-        if is_sooner {
+        if must_reschedule {
             self.leases.schedule_check(key, deadline);
         }
     }
@@ -267,7 +268,7 @@ impl Leases {
 
         let next_check = match lease.next_action(now, &self.settings) {
             NextAction::Wait(next_check) => next_check,
-            _ => now,
+            NextAction::Suspect | NextAction::Revive | NextAction::Expire(_) => now,
         };
         if let Some(replaced) = self.leases.insert(key, lease, next_check) {
             self.on_removed(key, &replaced);
@@ -282,7 +283,7 @@ impl Leases {
 
     /// Removes a lease from the statistics.
     fn on_removed(&mut self, key: &LeaseKey, lease: &Lease) {
-        self.reused.remove(key);
+        self.displaced.remove(key);
         self.suspects -= usize::from(lease.is_suspect());
 
         if let Some(stats) = self.stats.get_mut(&key.service) {

@@ -219,13 +219,13 @@ impl ExpiryStats {
         let mut taken = Vec::new();
         let mut due = std::mem::take(&mut self.due);
         for (domain, leases) in &mut due {
-            let is_held = domain
+            let is_protected = domain
                 .as_ref()
                 .is_some_and(|domain| self.is_protected(domain, now, settings));
             while taken.len() < count
                 && let Some((since, _)) = leases.first()
                 && *since < now
-                && (!is_held || since.after(settings.mass_expiry_hold) <= now)
+                && (!is_protected || since.after(settings.mass_expiry_hold) <= now)
             {
                 taken.extend(leases.pop_first().map(|(_, key)| key));
             }
@@ -356,9 +356,9 @@ impl ExpiryStats {
     }
 }
 
-/// Returns the scopes shared by all `domains`, other than `known` and the service itself.
+/// Returns the scopes shared by all `domains`, other than `excluded` and the service itself.
 fn common_scopes<'a>(
-    known: &Scope,
+    excluded: &Scope,
     mut domains: impl Iterator<Item = &'a FailureDomain>,
 ) -> Vec<Scope> {
     let mut shared: Vec<Scope> = domains
@@ -366,7 +366,7 @@ fn common_scopes<'a>(
         .into_iter()
         .flat_map(FailureDomain::scopes)
         .collect();
-    shared.retain(|scope| scope != known && *scope != Scope::Service);
+    shared.retain(|scope| scope != excluded && *scope != Scope::Service);
     for domain in domains {
         shared.retain(|scope| domain.is_in(scope));
     }

@@ -155,11 +155,11 @@ async fn deliver(
     let mut status = handle.status();
     let delivered = async {
         loop {
-            let known = Leadership::new(&status.borrow_and_update());
+            let leadership = Leadership::new(&status.borrow_and_update());
             // An instance may be unable to reach any other replica, so forward its keepalives even
             // when this replica isn't serving.
             let leader = match handle.health().borrow().serving {
-                Serving::Yes => known.leader.filter(|leader| *leader != handle.id()),
+                Serving::Yes => leadership.leader.filter(|leader| *leader != handle.id()),
                 Serving::No { leader } => Some(leader),
             };
 
@@ -170,7 +170,7 @@ async fn deliver(
                     }
                     tokio::time::sleep(RETRY_BACKOFF).await;
                 }
-                () = wait_for_leadership_change(known, &mut status) => {}
+                () = wait_for_leadership_change(leadership, &mut status) => {}
             }
         }
     };
@@ -195,10 +195,10 @@ impl Leadership {
 }
 
 async fn wait_for_leadership_change(
-    known: Leadership,
+    leadership: Leadership,
     status: &mut watch::Receiver<ConsensusStatus>,
 ) {
-    let changed = status.wait_for(|status| Leadership::new(status) != known);
+    let changed = status.wait_for(|status| Leadership::new(status) != leadership);
     if changed.await.is_err() {
         // Raft has stopped, so leadership will never change. Returning would make `deliver` spin.
         std::future::pending().await

@@ -184,9 +184,9 @@ impl KeepaliveStreams {
             .max()
             .unwrap_or_default();
 
-        self.route_revision_tx.send_if_modified(|known| {
-            let is_newer = newest > *known;
-            *known = newest.max(*known);
+        self.route_revision_tx.send_if_modified(|published| {
+            let is_newer = newest > *published;
+            *published = newest.max(*published);
             is_newer
         });
     }
@@ -292,7 +292,14 @@ impl KeepaliveStreams {
                     streams.holders.remove(key);
                 }
                 Event::AddressReused { .. } => has_notice = true,
-                _ => {}
+                Event::LeaseGranted { .. }
+                | Event::LeaseSuspected { .. }
+                | Event::LeaseRevived { .. }
+                | Event::InstancesChanged(..)
+                | Event::ServiceChanged(..)
+                | Event::ServiceEnded(..)
+                | Event::ClusterChanged(..)
+                | Event::RouteChanged(..) => {}
             }
         }
         drop(streams);
@@ -355,7 +362,7 @@ impl KeepaliveStreams {
         self.streams().move_count
     }
 
-    /// Assigns `leases` to `stream` and returns the updated [`KeepaliveStreams::move_count`] count.
+    /// Assigns `leases` to `stream` and returns the updated [`KeepaliveStreams::move_count`].
     pub fn assign_leases<'a>(
         &self,
         stream: StreamId,
@@ -408,7 +415,12 @@ impl KeepaliveStreams {
             );
         }
 
-        if leases.is_empty() || self.lessor.lock().on_stream_closed(self.id, &leases) {
+        if leases.is_empty() {
+            return;
+        }
+
+        let is_leader = self.lessor.lock().on_stream_closed(self.id, &leases);
+        if is_leader {
             return;
         }
 

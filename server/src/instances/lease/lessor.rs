@@ -23,7 +23,7 @@ pub struct Lessor {
     clock: LeaseClock,
     leases: Leases,
     /// The current Raft term, if this replica is the leader.
-    leading: Option<u64>,
+    raft_term: Option<u64>,
     /// Number of consecutive steps that exceeded [`LATE_STEP_THRESHOLD`].
     late_steps: u32,
 }
@@ -66,10 +66,10 @@ impl Lessor {
     /// Pass `None` until the replica has applied an entry from that term, since it may be missing
     /// leases before then.
     pub fn set_leader_term(&mut self, term: Option<u64>) {
-        if self.leading == term {
+        if self.raft_term == term {
             return;
         }
-        self.leading = term;
+        self.raft_term = term;
         match term {
             Some(term) => self.leases.become_leader(self.clock.now(), term),
             None => self.leases.become_follower(),
@@ -83,7 +83,7 @@ impl Lessor {
     /// It usually loses leadership too, and this method covers the case where it remains the
     /// leader.
     pub fn on_not_serving(&mut self) {
-        if let Some(term) = self.leading {
+        if let Some(term) = self.raft_term {
             self.leases.become_leader(self.clock.now(), term);
         }
     }
@@ -94,17 +94,17 @@ impl Lessor {
     /// This replica may have lost leadership without knowing. Only report a lease as lost if the
     /// lease is still unknown after a linearizable read.
     pub fn renew(&mut self, via: ReplicaId, leases: &[LeaseKey]) -> Option<Vec<LeaseKey>> {
-        self.leading?;
+        self.raft_term?;
         Some(self.leases.renew(self.clock.now(), via, leases))
     }
 
     /// Records that the keepalive stream for `leases` broke. Returns `false` if this replica isn't
     /// the leader.
     pub fn on_stream_closed(&mut self, via: ReplicaId, leases: &[LeaseKey]) -> bool {
-        if self.leading.is_some() {
+        if self.raft_term.is_some() {
             self.leases.on_stream_closed(self.clock.now(), via, leases);
         }
-        self.leading.is_some()
+        self.raft_term.is_some()
     }
 
     /// Returns the next command to propose, if any. `elapsed` is the time since the previous call.
@@ -117,7 +117,7 @@ impl Lessor {
             0
         };
         let is_stalled = (1..=LATE_STEPS_MAX).contains(&self.late_steps);
-        if is_stalled || self.leading.is_none() {
+        if is_stalled || self.raft_term.is_none() {
             return None;
         }
 
@@ -143,9 +143,13 @@ impl Lessor {
         self.leases.staleness(self.clock.now(), key)
     }
 
-    /// Returns the lease counts as `(total, suspect)`.
-    pub fn counts(&self) -> (usize, usize) {
-        (self.leases.len(), self.leases.suspects())
+    pub fn lease_count(&self) -> usize {
+        self.leases.len()
+    }
+
+    /// Returns the number of leases that are suspect in the applied state.
+    pub fn suspect_count(&self) -> usize {
+        self.leases.suspects()
     }
 
     pub fn displaced_leases(&self) -> &BTreeSet<LeaseKey> {

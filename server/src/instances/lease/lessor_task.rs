@@ -63,7 +63,13 @@ impl LessorTask {
     /// Returns `true` if this process has just resumed from a pause.
     pub fn was_paused(&self) -> bool {
         let mut pauses = self.pauses.lock();
-        pauses.was_paused(Instant::now())
+        let now = Instant::now();
+        pauses.tick(now);
+        pauses.was_paused(now)
+    }
+
+    fn poll_pause_detector(&self) {
+        self.pauses.lock().tick(Instant::now());
     }
 
     pub fn on_role_changed(&self, status: &ConsensusStatus) {
@@ -106,12 +112,12 @@ impl LessorTask {
         leases: impl Iterator<Item = &'a LeaseKey>,
     ) -> Vec<LeaseKey> {
         let lessor = self.lock();
-        let reused = lessor.displaced_leases();
-        if reused.is_empty() {
+        let displaced = lessor.displaced_leases();
+        if displaced.is_empty() {
             return Vec::new();
         }
         leases
-            .filter(|key| reused.contains(*key))
+            .filter(|key| displaced.contains(*key))
             .cloned()
             .collect()
     }
@@ -127,7 +133,7 @@ impl LessorTask {
 
             // Poll the pause detector on every tick, since it treats a long gap between calls as a
             // pause.
-            self.was_paused();
+            self.poll_pause_detector();
             let elapsed = last_check_at.elapsed();
             last_check_at = Instant::now();
 
@@ -296,21 +302,21 @@ fn log_changes(changes: &ExpireLeases) {
 
 /// Logs the mass-expiry protections that have started or ended since the previous check.
 fn log_protections(
-    known: &mut BTreeMap<(ServiceName, Scope), MassExpiry>,
+    previous: &mut BTreeMap<(ServiceName, Scope), MassExpiry>,
     active: Vec<MassExpiry>,
 ) {
     let key = |expiry: MassExpiry| ((expiry.service.clone(), expiry.scope.clone()), expiry);
     let active: BTreeMap<_, _> = active.into_iter().map(key).collect();
 
-    let started = active.iter().filter(|(key, _)| !known.contains_key(key));
+    let started = active.iter().filter(|(key, _)| !previous.contains_key(key));
     for (_, expiry) in started.take(LOGGED_MAX) {
         warn!(service = %expiry.service, delayed = expiry.delayed, reason = %expiry.reason(), "mass-expiry protection started");
     }
 
-    let ended = known.iter().filter(|(key, _)| !active.contains_key(key));
+    let ended = previous.iter().filter(|(key, _)| !active.contains_key(key));
     for (_, expiry) in ended.take(LOGGED_MAX) {
         info!(service = %expiry.service, after_ms = expiry.age.as_millis(), "mass-expiry protection ended");
     }
 
-    *known = active;
+    *previous = active;
 }

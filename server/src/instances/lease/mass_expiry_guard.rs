@@ -48,9 +48,12 @@ impl Tally {
         let stale = u64::from(self.stale);
         let leases = u64::from(self.leases);
         let by_replica = matches!(scope, Scope::Replica(_) | Scope::NoKeepaliveInTerm);
-        self.stale >= settings.mass_expiry_min
-            && stale * 100 > leases * u64::from(settings.mass_expiry_percent)
-            && (!by_replica || stale * REPLICA_SCOPE_DIVISOR >= u64::from(service.leases))
+
+        let reaches_minimum = self.stale >= settings.mass_expiry_min;
+        let exceeds_percent = stale * 100 > leases * u64::from(settings.mass_expiry_percent);
+        let is_significant =
+            !by_replica || stale * REPLICA_SCOPE_DIVISOR >= u64::from(service.leases);
+        reaches_minimum && exceeds_percent && is_significant
     }
 }
 
@@ -77,10 +80,14 @@ pub struct MassExpiry {
 }
 
 impl MassExpiry {
+    /// Returns the scopes that contain all the delayed leases.
+    fn scopes(&self) -> impl Iterator<Item = &Scope> {
+        std::iter::once(&self.scope).chain(&self.common)
+    }
+
     /// Returns the zone that contains all the delayed leases, if there is one.
     pub fn zone(&self) -> Option<&Zone> {
-        let scopes = std::iter::once(&self.scope).chain(&self.common);
-        scopes.into_iter().find_map(|scope| match scope {
+        self.scopes().find_map(|scope| match scope {
             Scope::Zone(zone) => Some(zone),
             _ => None,
         })
@@ -88,8 +95,7 @@ impl MassExpiry {
 
     /// Returns the replica through which all the delayed leases were last renewed, if there is one.
     pub fn via_replica(&self) -> Option<ReplicaId> {
-        let scopes = std::iter::once(&self.scope).chain(&self.common);
-        scopes.into_iter().find_map(|scope| match scope {
+        self.scopes().find_map(|scope| match scope {
             Scope::Replica(replica) => Some(*replica),
             _ => None,
         })

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The shortest gap between calls that counts as a pause. Instances wait this long before failing
+/// The shortest gap between ticks that counts as a pause. Instances wait this long before failing
 /// over to another replica.
 ///
 /// `was_paused` also keeps returning `true` for this long after a pause. During that time, the
@@ -13,20 +13,24 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct PauseDetector {
-    last_call: Option<Instant>,
+    last_tick: Option<Instant>,
     last_pause_ended: Option<Instant>,
 }
 
 impl PauseDetector {
-    /// Returns `true` if a pause has just ended.
+    /// Records that the process is running.
     ///
     /// Call this several times per second, because a long gap between calls is treated as a pause.
-    pub(super) fn was_paused(&mut self, now: Instant) -> bool {
-        let last_call = self.last_call.replace(now);
-        if last_call.is_some_and(|at| now.duration_since(at) >= PAUSE_MIN) {
+    pub(super) fn tick(&mut self, now: Instant) {
+        let last_tick = self.last_tick.replace(now);
+        if last_tick.is_some_and(|at| now.duration_since(at) >= PAUSE_MIN) {
             self.last_pause_ended = Some(now);
         }
-        let ended = self.last_pause_ended;
-        ended.is_some_and(|at| now.duration_since(at) < PAUSE_MIN)
+    }
+
+    /// Returns `true` if a pause has just ended.
+    pub(super) fn was_paused(&self, now: Instant) -> bool {
+        self.last_pause_ended
+            .is_some_and(|at| now.duration_since(at) < PAUSE_MIN)
     }
 }

@@ -38,7 +38,7 @@ pub(crate) struct Lease {
     /// The leader term in which the other fields were set.
     leader_term: u32,
     /// Time of the last keepalive.
-    renewed: LeaseTime,
+    renewed_at: LeaseTime,
     source: KeepaliveSource,
     zone: Zone,
     /// `None` when every flag has its default value.
@@ -113,7 +113,7 @@ impl Lease {
         let mut lease = Self {
             ttl_ms: u32::try_from(grant.ttl.as_millis()).unwrap_or(u32::MAX),
             leader_term: leader_term.number,
-            renewed: now,
+            renewed_at: now,
             source: KeepaliveSource::NONE_YET,
             zone: grant.zone,
             flags: None,
@@ -158,7 +158,7 @@ impl Lease {
 
     pub(crate) fn staleness(&self, now: LeaseTime) -> Staleness {
         Staleness {
-            duration: now.since(self.renewed),
+            duration: now.since(self.renewed_at),
             ttl: self.ttl(),
             via: self.source.replica(),
             missed_grace: self.flags().renew_by.is_some_and(|by| by <= now),
@@ -210,7 +210,7 @@ impl Lease {
     pub(crate) fn enter_term(&mut self, leader_term: LeaderTerm) {
         if self.leader_term != leader_term.number {
             self.leader_term = leader_term.number;
-            self.renewed = self.renewed.max(leader_term.since);
+            self.renewed_at = self.renewed_at.max(leader_term.since);
             self.source = KeepaliveSource::NONE_IN_TERM;
             self.update_flags(|flags| {
                 flags.renew_by = None;
@@ -222,7 +222,7 @@ impl Lease {
     }
 
     pub(crate) fn renew(&mut self, now: LeaseTime, via: ReplicaId) {
-        self.renewed = now;
+        self.renewed_at = now;
         self.source = KeepaliveSource::via_replica(via);
         if self.flags.is_some() {
             self.update_flags(|flags| {
@@ -245,12 +245,14 @@ impl Lease {
     pub(crate) fn require_renewal(&mut self, by: LeaseTime, via: Option<ReplicaId>) -> bool {
         let source = self.source.replica();
         let is_renewed_elsewhere = via.is_some() && source.is_some() && source != via;
-        if !is_renewed_elsewhere {
-            self.update_flags(|flags| {
-                flags.renew_by = Some(flags.renew_by.map_or(by, |earlier| earlier.min(by)))
-            });
+        if is_renewed_elsewhere {
+            return false;
         }
-        !is_renewed_elsewhere
+
+        self.update_flags(|flags| {
+            flags.renew_by = Some(flags.renew_by.map_or(by, |earlier| earlier.min(by)));
+        });
+        true
     }
 
     pub(crate) fn mark_proposed(&mut self, now: LeaseTime) {
@@ -310,11 +312,11 @@ impl Lease {
         let (deadline, at_deadline) = match flags.suspect_since {
             Some(_) if flags.needs_revival => return NextAction::Revive,
             Some(since) => {
-                let expires_at = self.renewed.after(self.ttl());
+                let expires_at = self.renewed_at.after(self.ttl());
                 (expires_at, NextAction::Expire(since))
             }
             None => {
-                let suspect_at = self.renewed.after(self.ttl() * 2 / 3);
+                let suspect_at = self.renewed_at.after(self.ttl() * 2 / 3);
                 let deadline = flags.renew_by.map_or(suspect_at, |by| by.min(suspect_at));
                 (deadline, NextAction::Suspect)
             }

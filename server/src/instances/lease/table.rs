@@ -19,7 +19,14 @@ pub(crate) struct LeaseTable {
     leases: HashMap<LeaseKey, Lease>,
     /// Scheduled checks, earliest first. Entries for removed or rescheduled leases are discarded
     /// lazily.
-    checks: BinaryHeap<Reverse<(LeaseTime, LeaseKey)>>,
+    checks: BinaryHeap<Reverse<Check>>,
+}
+
+/// A scheduled check, ordered by time.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Check {
+    at: LeaseTime,
+    key: LeaseKey,
 }
 
 impl LeaseTable {
@@ -44,11 +51,11 @@ impl LeaseTable {
         &mut self,
         key: &LeaseKey,
         mut lease: Lease,
-        check: LeaseTime,
+        at: LeaseTime,
     ) -> Option<Lease> {
-        lease.next_check = NextCheck::At(check);
+        lease.next_check = NextCheck::At(at);
         let replaced = self.leases.insert(key.clone(), lease);
-        self.add_check(key, check);
+        self.add_check(key, at);
         replaced
     }
 
@@ -62,16 +69,19 @@ impl LeaseTable {
         Some(lease)
     }
 
-    pub(crate) fn schedule_check(&mut self, key: &LeaseKey, check: LeaseTime) {
+    pub(crate) fn schedule_check(&mut self, key: &LeaseKey, at: LeaseTime) {
         let Some(lease) = self.leases.get_mut(key) else {
             return;
         };
-        lease.next_check = NextCheck::At(check);
-        self.add_check(key, check);
+        lease.next_check = NextCheck::At(at);
+        self.add_check(key, at);
     }
 
-    fn add_check(&mut self, key: &LeaseKey, check: LeaseTime) {
-        self.checks.push(Reverse((check, key.clone())));
+    fn add_check(&mut self, key: &LeaseKey, at: LeaseTime) {
+        self.checks.push(Reverse(Check {
+            at,
+            key: key.clone(),
+        }));
         if self.checks.len() > 2 * self.leases.len() + STALE_CHECKS_MAX {
             self.remove_stale_checks();
         }
@@ -88,11 +98,11 @@ impl LeaseTable {
     /// mark it as due.
     pub(crate) fn take_check(&mut self, now: LeaseTime) -> Option<LeaseKey> {
         while let Some(next) = self.checks.peek_mut()
-            && next.0.0 <= now
+            && next.0.at <= now
         {
             let Reverse(check) = PeekMut::pop(next);
             if is_current(&self.leases, &check) {
-                return Some(check.1);
+                return Some(check.key);
             }
         }
         None
@@ -103,7 +113,10 @@ impl LeaseTable {
     fn remove_stale_checks(&mut self) {
         let leases = self.leases.iter();
         let checks = leases.filter_map(|(key, lease)| match lease.next_check {
-            NextCheck::At(check) => Some(Reverse((check, key.clone()))),
+            NextCheck::At(at) => Some(Reverse(Check {
+                at,
+                key: key.clone(),
+            })),
             NextCheck::Due => None,
         });
         self.checks = checks.collect();
@@ -122,14 +135,14 @@ impl LeaseTable {
             .collect();
         checks
             .into_iter()
-            .map(|(check, key)| (*check, &self.leases[key]))
+            .map(|check| (check.at, &self.leases[&check.key]))
             .collect()
     }
 }
 
-fn is_current(leases: &HashMap<LeaseKey, Lease>, (check, key): &(LeaseTime, LeaseKey)) -> bool {
-    let lease = leases.get(key);
-    lease.is_some_and(|lease| lease.next_check == NextCheck::At(*check))
+fn is_current(leases: &HashMap<LeaseKey, Lease>, check: &Check) -> bool {
+    let lease = leases.get(&check.key);
+    lease.is_some_and(|lease| lease.next_check == NextCheck::At(check.at))
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use trimtab_registry::command::{Command, SyncInstances, SyncedInstance};
 use trimtab_registry::instance::Instance;
 use trimtab_registry::name::{InstanceId, ServiceName};
 use trimtab_registry::outcome::Outcome;
+use trimtab_registry::rejection::Invalid;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
 
@@ -34,6 +35,19 @@ pub(crate) struct SourceWriter {
     pub(crate) instances: Arc<Instances>,
     pub(crate) key: StreamKey,
     pub(crate) identity: Identity,
+}
+
+/// Why an instance was rejected before reaching the state machine.
+#[derive(Debug, thiserror::Error)]
+enum InstanceError {
+    #[error("cannot keep the attributes of an unregistered instance")]
+    Unregistered,
+    #[error(transparent)]
+    Invalid(#[from] Invalid),
+    #[error("duplicate instance ID")]
+    DuplicateId,
+    #[error("{0}")]
+    Quota(String),
 }
 
 impl SourceWriter {
@@ -81,14 +95,14 @@ impl SourceWriter {
 
     /// Acquires the source's write lock. Fails if the stream isn't active.
     async fn lock(&self) -> Result<OwnedMutexGuard<()>, Status> {
-        let lock = || {
+        let lock_if_active = || {
             let lock = self.instances.sources.write_lock(&self.key);
             lock.map_err(|reason| close_status(&self.cluster, reason))
         };
-        let guard = lock()?.lock_owned().await;
+        let guard = lock_if_active()?.lock_owned().await;
 
         // The stream may have been replaced while waiting for the lock.
-        lock()?;
+        lock_if_active()?;
         Ok(guard)
     }
 
@@ -100,7 +114,7 @@ impl SourceWriter {
         let service = match convert::parse_new_service(&result.service) {
             Ok(service) => service,
             Err(invalid) => {
-                let reject = |wire| rejected_instance(&id_of(wire), &invalid);
+                let reject = |wire| rejected_instance(&instance_id(wire), &invalid);
                 result.rejected = set.instances.iter().map(reject).collect();
                 return Ok(result);
             }
@@ -211,7 +225,7 @@ impl SourceWriter {
 
     /// Copies the stored attributes into `wire` if it sets `keep_attributes`. Returns `None` if
     /// there is no registered instance to copy from.
-    fn with_attributes(
+    fn fill_stored_attributes(
         &self,
         service: &ServiceName,
         mut wire: SourceInstance,
@@ -230,40 +244,48 @@ impl SourceWriter {
         Some(wire)
     }
 
-    /// Validates and converts `instances`, appending any rejections to `invalid`.
+    /// Validates and converts `instances`, adding the invalid ones to `rejections`.
     fn validate_instances(
         &self,
         service: &ServiceName,
         instances: Vec<SourceInstance>,
-        invalid: &mut Vec<RejectedInstance>,
+        rejections: &mut Vec<RejectedInstance>,
     ) -> Vec<SyncedInstance> {
         let mut ids = BTreeSet::new();
-        let mut check = |wire| {
-            let wire = self
-                .with_attributes(service, wire)
-                .ok_or("cannot keep the attributes of an unregistered instance")?;
-            let instance = convert::parse_synced_instance(service, wire)
-                .map_err(|invalid| invalid.to_string())?;
-            if !ids.insert(instance.id.clone()) {
-                return Err("duplicate instance ID".to_owned());
-            }
-            let quota_error = self.cluster.quota_error(service, &instance.group);
-            quota_error.map_or(Ok(instance), Err)
-        };
-
         let mut valid = Vec::new();
         for wire in instances {
-            let id = id_of(&wire);
-            match check(wire) {
+            let id = instance_id(&wire);
+            match self.validate_instance(service, wire, &mut ids) {
                 Ok(instance) => valid.push(instance),
-                Err(reason) => invalid.push(rejected_instance(&id, reason)),
+                Err(reason) => rejections.push(rejected_instance(&id, reason)),
             }
         }
         valid
     }
+
+    /// Validates and converts one instance, adding its ID to `ids` to detect duplicates.
+    fn validate_instance(
+        &self,
+        service: &ServiceName,
+        wire: SourceInstance,
+        ids: &mut BTreeSet<InstanceId>,
+    ) -> Result<SyncedInstance, InstanceError> {
+        let wire = self
+            .fill_stored_attributes(service, wire)
+            .ok_or(InstanceError::Unregistered)?;
+        let instance = convert::parse_synced_instance(service, wire)?;
+
+        if !ids.insert(instance.id.clone()) {
+            return Err(InstanceError::DuplicateId);
+        }
+        if let Some(message) = self.cluster.quota_error(service, &instance.group) {
+            return Err(InstanceError::Quota(message));
+        }
+        Ok(instance)
+    }
 }
 
-fn id_of(wire: &SourceInstance) -> String {
+fn instance_id(wire: &SourceInstance) -> String {
     let instance = wire.instance.as_ref();
     instance.map_or_else(String::new, |instance| instance.id.clone())
 }

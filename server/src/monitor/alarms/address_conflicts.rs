@@ -11,15 +11,15 @@ const LISTED_MAX: usize = 3;
 
 /// Returns alarms for the address conflicts that the registry can't resolve automatically.
 pub(super) fn alarms(conflicts: &[AddressConflict], claims: &[UnprovenClaim]) -> Vec<Alarm> {
-    let mut all = claims
+    let mut candidates = claims
         .iter()
         .map(claim_alarm)
         .chain(conflicts.iter().filter_map(conflict_alarm));
-    let mut alarms: Vec<Alarm> = all.by_ref().take(LISTED_MAX).collect();
+    let mut alarms: Vec<Alarm> = candidates.by_ref().take(LISTED_MAX).collect();
 
-    let more = all.count();
-    if more > 0 {
-        let message = format!("address conflicts not shown: {more}");
+    let omitted = candidates.count();
+    if omitted > 0 {
+        let message = format!("address conflicts not shown: {omitted}");
         alarms.push(alarm(AlarmKind::InstanceConflict, message));
     }
     alarms
@@ -27,14 +27,14 @@ pub(super) fn alarms(conflicts: &[AddressConflict], claims: &[UnprovenClaim]) ->
 
 fn conflict_alarm(conflict: &AddressConflict) -> Option<Alarm> {
     let (holder_service, holder) = conflict.holder()?;
-    let mut others = conflict.instances.iter();
-    let (service, other) = others.find(|(_, instance)| !instance.is_same_process_as(holder))?;
+    let mut instances = conflict.instances.iter();
+    let (service, rival) = instances.find(|(_, instance)| !instance.is_same_process_as(holder))?;
 
     let address = &conflict.address;
-    let id = other.id();
+    let id = rival.id();
     let message = format!(
         "address {address} is registered by both {id} ({service} {}) and {} ({holder_service} {})",
-        other.group(),
+        rival.group(),
         holder.id(),
         holder.group(),
     );
@@ -47,14 +47,14 @@ fn conflict_alarm(conflict: &AddressConflict) -> Option<Alarm> {
     } else {
         None
     };
-    let or = if action.is_some() {
+    let drain_hint = if action.is_some() {
         ", or drain it"
     } else {
         ""
     };
     Some(Alarm {
         details: vec![format!("Requests to {id} may reach the wrong process")],
-        advice: format!("Stop the instance that isn't listening on that address{or}"),
+        advice: format!("Stop the instance that isn't listening on that address{drain_hint}"),
         action,
         ..alarm(AlarmKind::InstanceConflict, message)
     })

@@ -13,7 +13,7 @@ use trimtab_registry::timestamp::Timestamp;
 use super::{action, alarm, since};
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::callers::kind;
-use crate::monitor::lagging_callers::{CallerLag, lag};
+use crate::monitor::lagging_callers::{CallerLag, RevisionAge, lag};
 
 const LISTED_MAX: usize = 5;
 
@@ -34,18 +34,20 @@ pub(crate) struct CallerFacts<'a> {
     pub(crate) rejection: Option<&'a CallerAck>,
 }
 
-/// Returns a single alarm covering all lagging callers. `changes` holds each route revision and its
-/// age.
+/// Returns a single alarm covering all lagging callers.
 pub(super) fn lagging_alarm(
     service: &ServiceName,
     callers: &CallerFacts<'_>,
-    changes: &[(u64, Duration)],
+    changes: &[RevisionAge],
     now: Timestamp,
 ) -> Option<Alarm> {
     let count = &callers.count;
-    let late_for = count.lowest_behind.iter().filter_map(|(seconds, lowest)| {
-        lag(*lowest, changes).filter(|age| is_late(*age, *seconds))
-    });
+    let late_for = count
+        .lowest_behind
+        .iter()
+        .filter_map(|(seconds, lowest_revision)| {
+            lag(*lowest_revision, changes).filter(|age| is_late(*age, *seconds))
+        });
     let longest = late_for.max()?;
 
     let raised = if callers.lagging.is_empty() {
@@ -73,7 +75,7 @@ fn is_late(lag: Duration, confirms_within_seconds: u32) -> bool {
 }
 
 fn lagging_names(lagging: &[CallerLag<'_>]) -> String {
-    let mut late = lagging.iter().filter_map(|(caller, lag)| {
+    let mut late = lagging.iter().filter_map(|CallerLag { caller, lag }| {
         let seconds = kind::profile(caller).confirms_within_seconds;
         let age = lag.filter(|age| is_late(*age, seconds))?;
         Some((&caller.name, age))
@@ -124,7 +126,7 @@ fn summary_alarm(service: &ServiceName, kind: AlarmKind, message: String) -> Ala
 }
 
 /// Returns an alarm for each reason that the caller list may be incomplete.
-pub(in crate::monitor) fn unknown(
+pub(in crate::monitor) fn incomplete_list_alarms(
     reasons: impl IntoIterator<Item = String>,
 ) -> impl Iterator<Item = Alarm> {
     let reasons = reasons.into_iter();
@@ -143,7 +145,10 @@ mod tests {
         };
         (callers.count.callers, callers.count.confirmed) = (3, 2);
         callers.count.add_lagging(confirms_within, 5);
-        let changes = [(8, 0), (7, age), (5, 600)].map(|(at, age)| (at, Duration::from_secs(age)));
+        let changes = [(8, 0), (7, age), (5, 600)].map(|(revision, age)| RevisionAge {
+            revision,
+            age: Duration::from_secs(age),
+        });
         lagging_alarm(
             &ServiceName::parse("catalog").unwrap(),
             &callers,
@@ -169,7 +174,8 @@ mod tests {
         };
         let (stuck, busy, new) = (caller("web-3"), caller("web-1"), caller("new"));
         let seconds = |seconds| Some(Duration::from_secs(seconds));
-        let lagging = [(&stuck, seconds(240)), (&busy, seconds(1)), (&new, None)];
+        let lagging = [(&stuck, seconds(240)), (&busy, seconds(1)), (&new, None)]
+            .map(|(caller, lag)| CallerLag { caller, lag });
         let raised = alarm_after(240, 0, &lagging).expect("an alarm");
         assert_eq!(
             raised.message,

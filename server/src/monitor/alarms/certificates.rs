@@ -145,9 +145,9 @@ pub(crate) fn cluster_alarms(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm>
     let listed = clients.iter().take(LISTED_MAX);
     let mut alarms: Vec<Alarm> = listed.map(|client| client_alarm(client, now)).collect();
 
-    let more = clients.len() - alarms.len();
-    if more > 0 {
-        let message = format!("expiring or expired certificates not shown: {more}");
+    let omitted = clients.len() - alarms.len();
+    if omitted > 0 {
+        let message = format!("expiring or expired certificates not shown: {omitted}");
         alarms.push(Alarm {
             action: command("trimtab auth clients"),
             ..alarm(AlarmKind::CertificateRenewalDue, message)
@@ -217,9 +217,9 @@ fn ca_mismatch_alarm(replicas: &[ReplicaStatus]) -> Option<Alarm> {
         // mismatch.
         .filter(|(_, keys)| !keys.is_empty());
     let (first, expected) = cas.next()?;
-    let (other, _) = cas.find(|(_, keys)| *keys != expected)?;
+    let (second, _) = cas.find(|(_, keys)| *keys != expected)?;
 
-    let message = format!("replicas {first} and {other} trust different CAs");
+    let message = format!("replicas {first} and {second} trust different CAs");
     Some(Alarm {
         advice: format!("Use the same {CA_FILE} in every replica's --tls directory"),
         ..alarm(AlarmKind::CertificateInvalid, message)
@@ -227,8 +227,8 @@ fn ca_mismatch_alarm(replicas: &[ReplicaStatus]) -> Option<Alarm> {
 }
 
 fn plaintext_alarm(replicas: &[ReplicaStatus]) -> Option<Alarm> {
-    let open = || replicas.iter().filter(|replica| replica.accepts_plaintext);
-    let (advice, next) = match open().next()?.certificates {
+    let plaintext_replicas = || replicas.iter().filter(|replica| replica.accepts_plaintext);
+    let (advice, next) = match plaintext_replicas().next()?.certificates {
         Some(_) => (
             "To list plaintext clients",
             "trimtab auth clients --plaintext",
@@ -236,7 +236,9 @@ fn plaintext_alarm(replicas: &[ReplicaStatus]) -> Option<Alarm> {
         None => ("To generate certificates", "trimtab cert cluster HOST..."),
     };
 
-    let ids: Vec<String> = open().map(|replica| replica.id.to_string()).collect();
+    let ids: Vec<String> = plaintext_replicas()
+        .map(|replica| replica.id.to_string())
+        .collect();
     let message = format!(
         "plaintext connections have full permissions on these replicas: {}",
         ids.join(", ")

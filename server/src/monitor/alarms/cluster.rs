@@ -136,13 +136,19 @@ fn lagging_alarm(
 fn audit_log_alarm(replica: &ReplicaStatus) -> Option<Alarm> {
     let id = replica.id;
     let problem = &replica.audit_error;
-    (!problem.is_empty()).then(|| {
-        let message = format!(
-            "replica {id} failed to write its audit log but is still accepting changes: \
-                 {problem}"
-        );
-        replica_alarm(ReplicaId(id), AlarmKind::AuditLogFailing, message)
-    })
+    if problem.is_empty() {
+        return None;
+    }
+
+    let message = format!(
+        "replica {id} failed to write its audit log but is still accepting changes: \
+             {problem}"
+    );
+    Some(replica_alarm(
+        ReplicaId(id),
+        AlarmKind::AuditLogFailing,
+        message,
+    ))
 }
 
 fn disk_space_alarm(replica: &ReplicaStatus) -> Option<Alarm> {
@@ -162,16 +168,17 @@ fn connection_limit_alarm(replica: &ReplicaStatus) -> Option<Alarm> {
     let id = replica.id;
     let open = replica.connections;
     let max = replica.connections_max;
-    (open > max - max / CONNECTION_HEADROOM_DIVISOR).then(|| {
-        let message = format!(
-            "replica {id} is using {open} of {max} connections and will reject new ones at \
-                 the limit"
-        );
-        Alarm {
-            advice: "Find the clients responsible, or raise the replica's open file limit"
-                .to_owned(),
-            ..replica_alarm(ReplicaId(id), AlarmKind::Overloaded, message)
-        }
+    if open <= max - max / CONNECTION_HEADROOM_DIVISOR {
+        return None;
+    }
+
+    let message = format!(
+        "replica {id} is using {open} of {max} connections and will reject new ones at \
+             the limit"
+    );
+    Some(Alarm {
+        advice: "Find the clients responsible, or raise the replica's open file limit".to_owned(),
+        ..replica_alarm(ReplicaId(id), AlarmKind::Overloaded, message)
     })
 }
 
@@ -190,18 +197,20 @@ fn partial_partition_alarm(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) 
         .map(ToString::to_string)
         .collect();
 
-    (!unresponsive.is_empty()).then(|| {
-        let id = replica.id;
-        let unresponsive = unresponsive.join(", ");
-        let message = format!("replica {id} is up but cannot reach these replicas: {unresponsive}");
-        Alarm {
-            advice: format!(
-                "Check its logs for the cause, then verify connectivity from {} and the \
-                 replicas' addresses and certificates",
-                replica.address
-            ),
-            ..replica_alarm(ReplicaId(id), AlarmKind::ReplicaUnreachable, message)
-        }
+    if unresponsive.is_empty() {
+        return None;
+    }
+
+    let id = replica.id;
+    let unresponsive = unresponsive.join(", ");
+    let message = format!("replica {id} is up but cannot reach these replicas: {unresponsive}");
+    Some(Alarm {
+        advice: format!(
+            "Check its logs for the cause, then verify connectivity from {} and the \
+             replicas' addresses and certificates",
+            replica.address
+        ),
+        ..replica_alarm(ReplicaId(id), AlarmKind::ReplicaUnreachable, message)
     })
 }
 

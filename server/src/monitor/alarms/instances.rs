@@ -1,7 +1,5 @@
 //! Alarms for suspect instances, low capacity and duplicate instance IDs (pure).
 
-use std::time::Duration;
-
 use trimtab_proto::v1::{Alarm, AlarmKind, GroupStatus};
 use trimtab_registry::instance::Status;
 use trimtab_registry::name::InstanceId;
@@ -11,6 +9,7 @@ use trimtab_registry::timestamp::Timestamp;
 use trimtab_registry::view::ServiceView;
 
 use super::{alarm, since};
+use crate::monitor::service_details::RecentLoss;
 
 /// Returns an alarm if `group` has suspect instances.
 pub(super) fn suspect_alarm(view: &ServiceView, group: &GroupStatus) -> Option<Alarm> {
@@ -36,23 +35,24 @@ pub(super) fn suspect_alarm(view: &ServiceView, group: &GroupStatus) -> Option<A
     })
 }
 
-pub(super) fn too_few_ready_alarm(small: &TooFewReady) -> Alarm {
+pub(super) fn too_few_ready_alarm(shortfall: &TooFewReady) -> Alarm {
     Alarm {
-        group: small.group.to_string(),
-        advice: format!("Scale up {}", small.group),
-        ..alarm(AlarmKind::TooFewInstances, small.to_string())
+        group: shortfall.group.to_string(),
+        advice: format!("Scale up {}", shortfall.group),
+        ..alarm(AlarmKind::TooFewInstances, shortfall.to_string())
     }
 }
 
 /// Returns an alarm if the group with 100% of traffic lost more than a quarter of its capacity.
-///
-/// `loss` holds the previous capacity and the time since it dropped.
 pub(super) fn capacity_loss_alarm(
     groups: &[GroupStatus],
-    loss: Option<(u64, Duration)>,
+    loss: Option<RecentLoss>,
     now: Timestamp,
 ) -> Option<Alarm> {
-    let (before, ago) = loss?;
+    let RecentLoss {
+        prior_capacity,
+        age,
+    } = loss?;
     let group = groups
         .iter()
         .find(|group| group.intended_basis_points == WHOLE)?;
@@ -61,18 +61,21 @@ pub(super) fn capacity_loss_alarm(
 
     // Skip a group that has suspect instances or has no ready instances, since other alarms cover
     // those cases.
-    let is_small = ready > 0 && group.suspect == 0 && ready * 4 < before * 3;
-    is_small.then(|| {
-        let message = format!(
-            "{name} lost instances {} s ago, reducing its capacity from {before} to {ready}",
-            ago.as_secs()
-        );
-        Alarm {
-            group: name.clone(),
-            since: since(now, ago),
-            advice: format!("Scale up {name}"),
-            ..alarm(AlarmKind::TooFewInstances, message)
-        }
+    let has_other_alarm = ready == 0 || group.suspect > 0;
+    let lost_over_a_quarter = ready * 4 < prior_capacity * 3;
+    if has_other_alarm || !lost_over_a_quarter {
+        return None;
+    }
+
+    let message = format!(
+        "{name} lost instances {} s ago, reducing its capacity from {prior_capacity} to {ready}",
+        age.as_secs()
+    );
+    Some(Alarm {
+        group: name.clone(),
+        since: since(now, age),
+        advice: format!("Scale up {name}"),
+        ..alarm(AlarmKind::TooFewInstances, message)
     })
 }
 
@@ -87,6 +90,8 @@ pub(super) fn contested_id_alarm(id: &InstanceId, registrations: usize) -> Alarm
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -98,7 +103,10 @@ mod tests {
             suspect,
             ..GroupStatus::default()
         };
-        let loss = Some((1_000, Duration::from_secs(40)));
+        let loss = Some(RecentLoss {
+            prior_capacity: 1_000,
+            age: Duration::from_secs(40),
+        });
         let alarm = |group| capacity_loss_alarm(&[group], loss, Timestamp::from_millis(100_000));
         let raised = alarm(group(300, 0)).expect("an alarm");
         assert_eq!(

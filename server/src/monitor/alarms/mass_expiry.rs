@@ -23,7 +23,7 @@ pub(crate) fn delayed_removals(monitor: &Monitor) -> Vec<MassExpiry> {
     mass_expiries
         .iter()
         .take(REPORTED_MAX)
-        .map(message)
+        .map(to_wire)
         .collect()
 }
 
@@ -33,11 +33,11 @@ pub(crate) fn delayed_removals_in(monitor: &Monitor, services: &[ServiceName]) -
     let requested = mass_expiries
         .iter()
         .filter(|mass_expiry| services.contains(&mass_expiry.service));
-    requested.take(REPORTED_MAX).map(message).collect()
+    requested.take(REPORTED_MAX).map(to_wire).collect()
 }
 
 /// Converts a protection to its protobuf representation.
-fn message(mass_expiry: &mass_expiry_guard::MassExpiry) -> MassExpiry {
+fn to_wire(mass_expiry: &mass_expiry_guard::MassExpiry) -> MassExpiry {
     MassExpiry {
         service: mass_expiry.service.to_string(),
         zone: mass_expiry.zone().map(Zone::to_string).unwrap_or_default(),
@@ -70,9 +70,9 @@ pub(super) fn cluster_alarms(replicas: &[ReplicaStatus], now: Timestamp) -> Vec<
     });
     let mut alarms: Vec<Alarm> = listed.collect();
 
-    let more = mass_expiries().count() - alarms.len();
-    if more > 0 {
-        let message = format!("mass-expiry alarms not shown: {more}");
+    let omitted = mass_expiries().count() - alarms.len();
+    if omitted > 0 {
+        let message = format!("mass-expiry alarms not shown: {omitted}");
         alarms.push(Alarm {
             action: command("trimtab cluster status --output json"),
             ..alarm(AlarmKind::MassExpiry, message)

@@ -23,7 +23,10 @@ pub(super) fn alarm(monitor: &Monitor) -> Option<Alarm> {
         ));
     }
     let request = others.recent_request()?;
-    (!is_in_use(&monitor.cluster.raft.registry())).then(|| request_alarm(local_id, &request))
+    if is_in_use(&monitor.cluster.raft.registry()) {
+        return None;
+    }
+    Some(request_alarm(local_id, &request))
 }
 
 /// Builds the alarm for Raft messages received from another cluster's member.

@@ -9,7 +9,6 @@ use trimtab_registry::replica::ReplicaId;
 use super::{alarm, certificates, command, other_clusters, replica_alarm};
 use crate::cluster::size_quota::QUOTA_BYTES;
 use crate::monitor::Monitor;
-use crate::net::admission::pressure_level::MemoryPressure;
 use crate::raft::status::ConsensusStatus;
 
 /// Percentage of the size quota at which an alarm fires.
@@ -35,7 +34,7 @@ pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
 }
 
 /// Returns the registry-wide alarms to include in service status responses.
-pub(in crate::monitor) fn for_services(monitor: &Monitor, possibly_stale: bool) -> Vec<Alarm> {
+pub(in crate::monitor) fn registry_alarms(monitor: &Monitor, possibly_stale: bool) -> Vec<Alarm> {
     let consensus = monitor.cluster.raft.status().borrow().clone();
     let alarms = [
         possibly_stale.then(|| no_leader_alarm(monitor.cluster.id)),
@@ -66,10 +65,10 @@ fn no_leader_alarm(id: ReplicaId) -> Alarm {
 
 fn logs_diverged_alarm(consensus: &ConsensusStatus) -> Option<Alarm> {
     let id = consensus.id;
-    let other = consensus.contradicted_by?;
+    let peer = consensus.contradicted_by?;
 
     let message = format!(
-        "replicas {id} and {other} have different committed entries and may serve different routes"
+        "replicas {id} and {peer} have different committed entries and may serve different routes"
     );
     let advice = "Don't delete any data directory, since it may hold the only copy of some changes. The \
          replica that disagrees with the majority will stop and log the recovery steps";
@@ -81,10 +80,10 @@ fn logs_diverged_alarm(consensus: &ConsensusStatus) -> Option<Alarm> {
 
 fn state_diverged_alarm(monitor: &Monitor) -> Option<Alarm> {
     let id = monitor.cluster.id;
-    let other = *monitor.cluster.diverged_peers.lock().first()?;
+    let peer = *monitor.cluster.diverged_peers.lock().first()?;
 
     let message = format!(
-        "replicas {id} and {other} applied the same log with different results, and may serve \
+        "replicas {id} and {peer} applied the same log with different results, and may serve \
          different routes"
     );
     let advice = "Pause deploys and don't finalize an upgrade. To recover, see \
@@ -152,30 +151,34 @@ fn task_failure_alarms(monitor: &Monitor) -> impl Iterator<Item = Alarm> {
 
 fn overload_alarm(monitor: &Monitor) -> Option<Alarm> {
     let id = monitor.cluster.id;
-    (*monitor.net.admission.pressure.borrow() >= MemoryPressure::High).then(|| {
-        let message = format!("replica {id} is near its memory limit and is rejecting new callers");
-        Alarm {
-            advice: "Increase its memory or add replicas. To list its clients".to_owned(),
-            action: command("trimtab auth clients"),
-            ..replica_alarm(id, AlarmKind::Overloaded, message)
-        }
+    if !monitor.net.admission.is_under_pressure() {
+        return None;
+    }
+
+    let message = format!("replica {id} is near its memory limit and is rejecting new callers");
+    Some(Alarm {
+        advice: "Increase its memory or add replicas. To list its clients".to_owned(),
+        action: command("trimtab auth clients"),
+        ..replica_alarm(id, AlarmKind::Overloaded, message)
     })
 }
 
 /// Returns an alarm if the snapshot size is approaching the quota.
 pub(super) fn quota_alarm(snapshot_bytes: u64) -> Option<Alarm> {
     let percent = snapshot_bytes * 100 / QUOTA_BYTES;
-    (percent >= QUOTA_ALARM_PERCENT).then(|| {
-        let message = format!(
-            "the registry is at {percent}% of its {} MiB quota; new services and groups are \
-             rejected at 100%",
-            QUOTA_BYTES >> 20
-        );
-        Alarm {
-            advice: "Remove unused services".to_owned(),
-            action: command("trimtab forget --unused-for 30d"),
-            ..alarm(AlarmKind::SizeQuota, message)
-        }
+    if percent < QUOTA_ALARM_PERCENT {
+        return None;
+    }
+
+    let message = format!(
+        "the registry is at {percent}% of its {} MiB quota; new services and groups are \
+         rejected at 100%",
+        QUOTA_BYTES >> 20
+    );
+    Some(Alarm {
+        advice: "Remove unused services".to_owned(),
+        action: command("trimtab forget --unused-for 30d"),
+        ..alarm(AlarmKind::SizeQuota, message)
     })
 }
 

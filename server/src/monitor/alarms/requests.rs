@@ -70,18 +70,18 @@ fn alarm_kind(kind: Kind) -> AlarmKind {
 /// Returns alarms for groups whose observed share of traffic is far from their weight.
 ///
 /// `load` must not include requests from before the latest route change.
-pub(super) fn shares(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
+pub(super) fn split_mismatch_alarms(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
     let total = load
         .groups
         .keys()
-        .filter(|called| called.is_some())
-        .map(|called| load.count_routed_by_weight(called, Load::independent_requests))
+        .filter(|group| group.is_some())
+        .map(|group| load.count_routed_by_weight(group, Load::independent_requests))
         .fold(0, u64::saturating_add);
     if total == 0 {
         return Vec::new();
     }
 
-    let shares = view.groups.iter().filter_map(|(group, _)| {
+    let alarms = view.groups.iter().filter_map(|(group, _)| {
         let requests =
             load.count_routed_by_weight(&Some(group.clone()), Load::independent_requests);
         let intended = f64::from(view.route.weights.get(group)) / f64::from(WHOLE);
@@ -103,7 +103,7 @@ pub(super) fn shares(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
             ..alarm(AlarmKind::TrafficSplitMismatch, message)
         })
     });
-    shares.collect()
+    alarms.collect()
 }
 
 fn percent(ratio: f64) -> String {

@@ -1,6 +1,6 @@
 //! Replaces rollback advice that would be useless or harmful (pure).
 
-use trimtab_proto::v1::{ActionKind, Alarm, AlarmKind, CanaryAnalysis, SignalVerdict};
+use trimtab_proto::v1::{Action, ActionKind, Alarm, AlarmKind, CanaryAnalysis, SignalVerdict};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::notice::Verb;
 
@@ -42,22 +42,31 @@ pub(super) fn adjust(alarm: &mut Alarm, service: &ServiceName, stored: &StoredSt
             );
             alarm.action = action(Verb::RolloutStatus, service, "");
         }
-        None => match stored
-            .rollback_candidates
-            .iter()
-            .find(|(name, _)| name.as_str() == group)
-        {
-            Some((_, None)) => alarm.action = Some(rollback),
-            Some((_, Some(small))) => {
-                alarm.advice = format!(
-                    "Scale up {0} before rolling back, or it will be overloaded (ready \
-                     instances: {1})",
-                    small.group, small.ready
-                );
-            }
-            None => alarm.advice.clear(),
-        },
+        None => keep_rollback_if_safe(alarm, rollback, stored),
         Some(_) => alarm.advice.clear(),
+    }
+}
+
+/// Restores the suggested `rollback` if it targets a new release and the previous release can take
+/// the traffic.
+fn keep_rollback_if_safe(alarm: &mut Alarm, rollback: Action, stored: &StoredState) {
+    let candidate = stored
+        .rollback_candidates
+        .iter()
+        .find(|(name, _)| name.as_str() == rollback.target);
+    let Some((_, shortfall)) = candidate else {
+        alarm.advice.clear();
+        return;
+    };
+
+    match shortfall {
+        None => alarm.action = Some(rollback),
+        Some(shortfall) => {
+            alarm.advice = format!(
+                "Scale up {} before rolling back, or it will be overloaded (ready instances: {})",
+                shortfall.group, shortfall.ready
+            );
+        }
     }
 }
 
@@ -86,12 +95,12 @@ fn may_be_intended(kind: AlarmKind, group: &str, stored: &StoredState) -> bool {
     overridden.any(|signal| signals.contains(&signal.as_str()))
 }
 
-fn is_only_control_worse(verdict: &CanaryAnalysis) -> bool {
+fn is_only_control_worse(analysis: &CanaryAnalysis) -> bool {
     // The `service` signal covers both releases, so it doesn't implicate the canary.
-    let mut canary_signals = verdict
+    let mut canary_signals = analysis
         .signals
         .iter()
         .filter(|signal| signal.name != "service");
-    !verdict.control_problem.is_empty()
+    !analysis.control_problem.is_empty()
         && canary_signals.all(|signal| signal.verdict() != SignalVerdict::Fail)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::notice::Verb;
 use trimtab_registry::rejection::percent;
-use trimtab_registry::rollout::{Cause, Rollout, SAFE_SHARE_MAX, State};
+use trimtab_registry::rollout::{Canary, Cause, Rollout, SAFE_SHARE_MAX, State};
 use trimtab_registry::service::Service;
 use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::stored_checkpoint;
@@ -26,75 +26,95 @@ pub(in crate::monitor) fn alarms(
     let Some(canary) = rollout.canary(service.name()) else {
         return Vec::new();
     };
-    let name = &canary.service;
-    let group = &canary.group;
 
     let mut alarms = Vec::new();
-    if rollout.state == State::Held {
-        let share = percent(rollout.share());
-        let message = format!("the {} of {group} is held at {share}%", rollout.noun());
-        alarms.push(Alarm {
-            details: vec![format!("Reason: {}", rollout.finding.message)],
-            group: group.to_string(),
-            since: Some(convert::timestamp(rollout.changed_at)),
-            advice: "Review its signals, then promote or abort it".to_owned(),
-            action: action(Verb::RolloutStatus, name, ""),
-            ..alarm(AlarmKind::RolloutHeld, message)
-        });
+    alarms.extend(held_alarm(rollout, canary));
+    alarms.extend(check_overdue_alarm(rollout, canary, now));
+    alarms.extend(control_capacity_alarm(rollout, service, canary));
+    alarms
+}
+
+fn held_alarm(rollout: &Rollout, canary: &Canary) -> Option<Alarm> {
+    if rollout.state != State::Held {
+        return None;
     }
 
-    let limit = rollout.plan.check_timeout_seconds;
-    let timeout = Duration::from_secs(limit.into()) + CHECK_GRACE;
-    let due = rollout.changed_at.saturating_add(timeout);
-    if rollout.state == State::Paused && rollout.finding.cause == Cause::Check && now > due {
-        let message = format!(
-            "the rollout of {group} has been waiting over {limit} s for its deploy job's check"
-        );
-        alarms.push(Alarm {
-            group: group.to_string(),
-            since: Some(convert::timestamp(due)),
-            advice: "If the job has exited, rerun the check".to_owned(),
-            action: command(format!(
-                "trimtab rollout wait {name} {group} --check COMMAND"
-            )),
-            ..alarm(AlarmKind::CheckOverdue, message)
-        });
+    let Canary { service, group, .. } = canary;
+    let share = percent(rollout.share());
+    let message = format!("the {} of {group} is held at {share}%", rollout.noun());
+    Some(Alarm {
+        details: vec![format!("Reason: {}", rollout.finding.message)],
+        group: group.to_string(),
+        since: Some(convert::timestamp(rollout.changed_at)),
+        advice: "Review its signals, then promote or abort it".to_owned(),
+        action: action(Verb::RolloutStatus, service, ""),
+        ..alarm(AlarmKind::RolloutHeld, message)
+    })
+}
+
+fn check_overdue_alarm(rollout: &Rollout, canary: &Canary, now: Timestamp) -> Option<Alarm> {
+    let seconds = rollout.plan.check_timeout_seconds;
+    let timeout = Duration::from_secs(seconds.into()) + CHECK_GRACE;
+    let deadline = rollout.changed_at.saturating_add(timeout);
+    let awaits_check = rollout.state == State::Paused && rollout.finding.cause == Cause::Check;
+    if !awaits_check || now <= deadline {
+        return None;
     }
 
+    let Canary { service, group, .. } = canary;
+    let message = format!(
+        "the rollout of {group} has been waiting over {seconds} s for its deploy job's check"
+    );
+    Some(Alarm {
+        group: group.to_string(),
+        since: Some(convert::timestamp(deadline)),
+        advice: "If the job has exited, rerun the check".to_owned(),
+        action: command(format!(
+            "trimtab rollout wait {service} {group} --check COMMAND"
+        )),
+        ..alarm(AlarmKind::CheckOverdue, message)
+    })
+}
+
+/// Returns an alarm if the control has too few instances for a rollback.
+fn control_capacity_alarm(rollout: &Rollout, service: &Service, canary: &Canary) -> Option<Alarm> {
     // Once the canary has all the traffic, it's normal for the idle control to scale down.
     if rollout.has_all_traffic() {
-        return alarms;
+        return None;
     }
 
+    let group = &canary.group;
     if service.check_control_running(canary).is_err() {
         let control = canary.control_names();
         let message = format!(
             "the rollout of {group} cannot advance because {control} has no ready instances"
         );
-        alarms.push(Alarm {
+        return Some(Alarm {
             advice: format!(
                 "Start instances of {control}. If {group} is the fix, skip analysis and send it \
                  all traffic"
             ),
-            action: action(Verb::PromoteAll, name, group.as_str()),
+            action: action(Verb::PromoteAll, &canary.service, group.as_str()),
             ..alarm(AlarmKind::TooFewInstances, message)
         });
-    } else if let Err(finding) = service.check_control(canary) {
-        let limit = percent(SAFE_SHARE_MAX);
-        let consequence = if rollout.is_bake() {
-            format!("the bake of {group} may be unable to roll back")
-        } else {
-            format!("the rollout of {group} cannot advance beyond {limit}%")
-        };
-        alarms.push(Alarm {
-            advice: format!(
-                "Scale up {}. Until then, {consequence}",
-                canary.control_names()
-            ),
-            ..alarm(AlarmKind::TooFewInstances, finding.message)
-        });
     }
-    alarms
+
+    let Err(finding) = service.check_control(canary) else {
+        return None;
+    };
+    let limit = percent(SAFE_SHARE_MAX);
+    let consequence = if rollout.is_bake() {
+        format!("the bake of {group} may be unable to roll back")
+    } else {
+        format!("the rollout of {group} cannot advance beyond {limit}%")
+    };
+    Some(Alarm {
+        advice: format!(
+            "Scale up {}. Until then, {consequence}",
+            canary.control_names()
+        ),
+        ..alarm(AlarmKind::TooFewInstances, finding.message)
+    })
 }
 
 /// Returns an alarm if the metrics scraped during analysis show traffic bypassing the weights.
@@ -108,7 +128,11 @@ pub(in crate::monitor) fn bypass_alarm(rollout: &Rollout, service: &Service) -> 
         .iter()
         .position(|canary| canary.service == *service.name())?;
     let stored = stored_checkpoint(rollout).services.into_iter().nth(index)?;
-    (!stored.bypass.is_empty()).then(|| Alarm {
+    if stored.bypass.is_empty() {
+        return None;
+    }
+
+    Some(Alarm {
         group: stored.bypassed_group,
         advice: "A rollback won't affect callers that bypass the weights. If this is intentional, \
              start rollouts with --allow-bypass"

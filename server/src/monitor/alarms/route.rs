@@ -95,7 +95,7 @@ impl<'a> RouteGap<'a> {
             Level::Nothing => vec![self.no_destination_alarm()],
             _ if !self.is_served() => vec![self.only_suspect_alarm()],
             Level::Weighted => self.replaced_group_alarms(),
-            _ => vec![self.fallback_group_alarm()],
+            Level::Standby | Level::Dark | Level::Retiring => vec![self.fallback_group_alarm()],
         }
     }
 
@@ -264,8 +264,8 @@ fn drain_cause(instance: &Instance) -> String {
     }
 }
 
-/// Explains why no group can take over from the `lost` groups.
-fn outage_cause(coverage: &Coverage<'_>, lost: &str) -> String {
+/// Explains why no group can take over from the `missing` groups.
+fn outage_cause(coverage: &Coverage<'_>, missing: &str) -> String {
     let unused: Vec<_> = coverage
         .groups
         .iter()
@@ -275,7 +275,7 @@ fn outage_cause(coverage: &Coverage<'_>, lost: &str) -> String {
     match join_names(&unused).as_str() {
         "" => "no ready instances".to_owned(),
         unused => {
-            format!("no ready instances in {lost}, and {unused} was rolled back or torn down")
+            format!("no ready instances in {missing}, and {unused} was rolled back or torn down")
         }
     }
 }
@@ -317,18 +317,18 @@ pub(in crate::monitor) fn never_ready_alarm(service: &str) -> Alarm {
     }
 }
 
-/// Builds the alarm for a group whose traffic has moved to the weighted groups named in `used`.
-fn replaced_group_alarm(group: &CoveredGroup<'_>, used: &str, switch: Option<Action>) -> Alarm {
+/// Builds the alarm for a group whose traffic has moved to the weighted groups named in `serving`.
+fn replaced_group_alarm(group: &CoveredGroup<'_>, serving: &str, switch: Option<Action>) -> Alarm {
     let name = group.name;
-    let message = format!("no ready instances in {name}: its traffic is going to {used}");
-    let or = if switch.is_some() {
+    let message = format!("no ready instances in {name}: its traffic is going to {serving}");
+    let switch_hint = if switch.is_some() {
         ", or switch groups"
     } else {
         ""
     };
     Alarm {
         group: name.to_string(),
-        advice: format!("Start instances of {name}{or}"),
+        advice: format!("Start instances of {name}{switch_hint}"),
         action: switch,
         ..alarm(AlarmKind::GroupDown, message)
     }

@@ -42,7 +42,7 @@ pub(in crate::monitor) fn alarms(
     add_failing_requests(&mut alarms, view, load, details, is_settled);
     add_registration_problems(&mut alarms, details);
     if is_settled {
-        alarms.extend(requests::shares(view, load));
+        alarms.extend(requests::split_mismatch_alarms(view, load));
     }
     add_lost_instances(&mut alarms, view, groups, details);
 
@@ -125,7 +125,7 @@ fn add_lost_instances(
     }
     alarms.extend(instances::capacity_loss_alarm(
         groups,
-        details.loss,
+        details.capacity_loss,
         details.now,
     ));
 }
@@ -153,17 +153,13 @@ fn adapt_to_failing_requests(alarms: &mut Vec<Alarm>, view: &ServiceView, groups
         .iter()
         .any(|group| group.state() == GroupState::Remote && group.ready > 0);
     for alarm in alarms {
-        let switch = alarm
-            .action
-            .as_ref()
-            .filter(|action| action.kind() == ActionKind::Switch);
-        let target =
-            switch.and_then(|switch| groups.iter().find(|group| group.name == switch.target));
-        let Some(group) =
-            target.filter(|group| group.intended_basis_points == 0 && group.errors > 0)
-        else {
+        let Some(group) = switch_target(alarm, groups) else {
             continue;
         };
+        let is_failing_fallback = group.intended_basis_points == 0 && group.errors > 0;
+        if !is_failing_fallback {
+            continue;
+        }
 
         let name = &group.name;
         if can_fail_over && group.state() == GroupState::Dark {
@@ -176,6 +172,15 @@ fn adapt_to_failing_requests(alarms: &mut Vec<Alarm>, view: &ServiceView, groups
             alarm.action = None;
         }
     }
+}
+
+/// Returns the group that `alarm` suggests switching to, if any.
+fn switch_target<'a>(alarm: &Alarm, groups: &'a [GroupStatus]) -> Option<&'a GroupStatus> {
+    let action = alarm.action.as_ref()?;
+    if action.kind() != ActionKind::Switch {
+        return None;
+    }
+    groups.iter().find(|group| group.name == action.target)
 }
 
 /// Adjusts rollback advice and merges in the live rollout's alarms. If there is no live rollout,

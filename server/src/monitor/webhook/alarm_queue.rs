@@ -59,9 +59,9 @@ enum Decision {
 impl AlarmQueue {
     /// Queues a transition if the alarm warrants a notification. `has_all_traffic` is whether the
     /// alarm's group currently has 100% of the weight.
-    pub(super) fn push(&mut self, changed: AlarmChange, has_all_traffic: bool) {
-        let subject = event::alarm_subject(&changed.alarm);
-        let should_notify = match changed.alarm.kind() {
+    pub(super) fn push(&mut self, transition: AlarmChange, has_all_traffic: bool) {
+        let subject = event::alarm_subject(&transition.alarm);
+        let should_notify = match transition.alarm.kind() {
             // This replica is the leader, so a `NoLeader` alarm is probably left over from before
             // its election.
             AlarmKind::NoLeader => false,
@@ -75,24 +75,27 @@ impl AlarmQueue {
             // the release has all the traffic. The alarm usually resolves after a rollback has
             // moved the traffic away. The resolved event therefore ignores the weight, and is sent
             // whenever there was a firing event.
-            AlarmKind::ReleaseHighErrorRate | AlarmKind::ReleaseHighLatency => match changed.change
-            {
-                Change::Resolved => self.is_firing(&subject),
-                Change::AlreadyFiring | Change::Fired => has_all_traffic,
-            },
-            _ => changed.alarm.severity() == Severity::Critical,
+            AlarmKind::ReleaseHighErrorRate | AlarmKind::ReleaseHighLatency => {
+                match transition.change {
+                    Change::Resolved => self.is_firing(&subject),
+                    Change::AlreadyFiring | Change::Fired => has_all_traffic,
+                }
+            }
+            _ => transition.alarm.severity() == Severity::Critical,
         };
         if !should_notify {
             return;
         }
 
-        if changed.change == Change::AlreadyFiring {
-            self.inherited
-                .insert(subject.clone(), changed.at.saturating_add(ELECTION_GRACE));
+        if transition.change == Change::AlreadyFiring {
+            self.inherited.insert(
+                subject.clone(),
+                transition.at.saturating_add(ELECTION_GRACE),
+            );
         }
 
         let queue = self.waiting.entry(subject.clone()).or_default();
-        queue.push_back(changed);
+        queue.push_back(transition);
         if queue.len() > QUEUED_MAX {
             // Drop the two oldest events, so that firing and resolved events still alternate.
             queue.drain(..2);
@@ -126,25 +129,25 @@ impl AlarmQueue {
             .collect();
 
         let mut events = Vec::new();
-        for (subject, mut changed) in oldest {
-            if changed.change != Change::Resolved {
-                changed.alarm = current_version(changed.alarm, current.clone());
+        for (subject, mut transition) in oldest {
+            if transition.change != Change::Resolved {
+                transition.alarm = current_version(transition.alarm, current.clone());
             }
 
-            let decision = if self.is_inhibited(&changed, current.clone()) {
+            let decision = if self.is_inhibited(&transition, current.clone()) {
                 Decision::Suppress
             } else {
-                self.decide(&subject, &changed, status_at)
+                self.decide(&subject, &transition, status_at)
             };
 
             let queue = self.waiting.entry(subject.clone()).or_default();
             if decision == Decision::Send {
                 queue.pop_front();
-                events.push(self.mark_sent(subject, changed, current.clone()));
+                events.push(self.mark_sent(subject, transition, current.clone()));
             } else if decision == Decision::Suppress && queue.len() >= 2 {
                 // If the alarm was already firing before this replica became the leader, keep its
                 // resolved event. The previous leader may have sent the firing event.
-                let dropped = if changed.change == Change::AlreadyFiring {
+                let dropped = if transition.change == Change::AlreadyFiring {
                     1
                 } else {
                     2
@@ -162,7 +165,7 @@ impl AlarmQueue {
     /// misleading.
     fn is_inhibited<'a>(
         &self,
-        changed: &AlarmChange,
+        transition: &AlarmChange,
         current: impl Iterator<Item = &'a Alarm>,
     ) -> bool {
         use AlarmKind::{
@@ -170,8 +173,8 @@ impl AlarmQueue {
             ServiceDown,
         };
 
-        let mut service_alarms = current.filter(|other| other.service == changed.alarm.service);
-        match (changed.change, changed.alarm.kind()) {
+        let mut service_alarms = current.filter(|other| other.service == transition.alarm.service);
+        match (transition.change, transition.alarm.kind()) {
             // The outage may be continuing under a different alarm. Hold this resolved event until
             // the other alarm has been sent to the receiver.
             (Change::Resolved, ServiceDown | FailedOver) => service_alarms.any(|other| {
@@ -185,10 +188,15 @@ impl AlarmQueue {
         }
     }
 
-    fn decide(&mut self, subject: &str, changed: &AlarmChange, status_at: Timestamp) -> Decision {
+    fn decide(
+        &mut self,
+        subject: &str,
+        transition: &AlarmChange,
+        status_at: Timestamp,
+    ) -> Decision {
         // Just after an election, an alarm may appear resolved only because the new leader hasn't
         // heard about the problem yet.
-        if changed.change == Change::Resolved {
+        if transition.change == Change::Resolved {
             return if self.inherited.contains_key(subject) {
                 Decision::Suppress
             } else {
@@ -199,15 +207,15 @@ impl AlarmQueue {
         // Each incident produces only one notification, so first wait for load reports to reveal
         // the cause and symptoms. Each caller sends one report per second. `abs_diff` guards
         // against the wall clock going backward.
-        let age = status_at.abs_diff(changed.at);
-        match changed.alarm.kind() {
+        let age = status_at.abs_diff(transition.at);
+        match transition.alarm.kind() {
             AlarmKind::HighErrorRate | AlarmKind::ServiceDown | AlarmKind::ReleaseHighErrorRate
                 if age < ROOT_CAUSE_DELAY =>
             {
                 Decision::Wait
             }
             AlarmKind::FailoverUnavailable if age < LINK_STARTUP_GRACE => Decision::Suppress,
-            _ => self.decide_symptom(subject, &changed.alarm, status_at),
+            _ => self.decide_symptom(subject, &transition.alarm, status_at),
         }
     }
 
@@ -248,19 +256,19 @@ impl AlarmQueue {
     fn mark_sent<'a>(
         &mut self,
         subject: String,
-        changed: AlarmChange,
+        transition: AlarmChange,
         current: impl Iterator<Item = &'a Alarm>,
     ) -> Event {
         self.suppressed.remove(&subject);
 
-        let alarm = if changed.change == Change::Resolved {
-            self.sent.remove(&subject).unwrap_or(changed.alarm)
+        let alarm = if transition.change == Change::Resolved {
+            self.sent.remove(&subject).unwrap_or(transition.alarm)
         } else {
-            let alarm = with_advice(changed.alarm, current);
+            let alarm = with_advice(transition.alarm, current);
             self.sent.insert(subject, alarm.clone());
             alarm
         };
-        event::from_alarm(changed.change, &alarm, changed.at)
+        event::from_alarm(transition.change, &alarm, transition.at)
     }
 }
 
@@ -277,20 +285,24 @@ fn current_version<'a>(alarm: Alarm, current: impl Iterator<Item = &'a Alarm>) -
 /// Adds advice to a service-wide error rate alarm. The advice is copied from a release or instance
 /// alarm that explains the errors, because that more specific alarm isn't sent to the webhook.
 fn with_advice<'a>(mut alarm: Alarm, mut current: impl Iterator<Item = &'a Alarm>) -> Alarm {
-    if alarm.kind() == AlarmKind::HighErrorRate
+    let needs_advice = alarm.kind() == AlarmKind::HighErrorRate
         && alarm.action.is_none()
-        && alarm.likely_cause.is_empty()
-        && let Some(other) = current.find(|other| {
-            let explains = matches!(
-                other.kind(),
-                AlarmKind::ReleaseHighErrorRate | AlarmKind::InstanceHighErrorRate
-            );
-            explains && other.service == alarm.service && other.action.is_some()
-        })
-    {
-        alarm.details.insert(0, other.message.clone());
-        alarm.advice.clone_from(&other.advice);
-        alarm.action.clone_from(&other.action);
+        && alarm.likely_cause.is_empty();
+    if !needs_advice {
+        return alarm;
+    }
+
+    let explanation = current.find(|candidate| {
+        let is_more_specific = matches!(
+            candidate.kind(),
+            AlarmKind::ReleaseHighErrorRate | AlarmKind::InstanceHighErrorRate
+        );
+        is_more_specific && candidate.service == alarm.service && candidate.action.is_some()
+    });
+    if let Some(explanation) = explanation {
+        alarm.details.insert(0, explanation.message.clone());
+        alarm.advice.clone_from(&explanation.advice);
+        alarm.action.clone_from(&explanation.action);
     }
     alarm
 }

@@ -28,20 +28,20 @@ pub(super) fn rollout_subject(rollout: &Rollout) -> String {
 
 impl Event {
     pub(super) fn from_rollout(
-        cluster: u64,
+        cluster_id: u64,
         registry: &Registry,
         rollout: &Rollout,
-        change: &Notification,
+        notification: &Notification,
     ) -> Event {
-        let (kind, phrase) = event_kind_and_phrase(change);
+        let (kind, phrase) = event_kind_and_phrase(notification);
         let canaries: Vec<String> = rollout
             .canaries
             .iter()
             .map(|canary| format!("{} {}", canary.service, canary.group))
             .collect();
         let mut text = format!("The {} of {} {phrase}", rollout.noun(), canaries.join(", "));
-        if !change.message.is_empty() {
-            text.extend([": ", &change.message]);
+        if !notification.message.is_empty() {
+            text.extend([": ", &notification.message]);
         }
 
         let mut description = describe(registry, rollout, None, None);
@@ -49,18 +49,18 @@ impl Event {
         description.check_output.clear();
 
         let subject = rollout_subject(rollout);
-        let id = format!("{subject}-{}-{cluster:x}", change.revision);
+        let id = format!("{subject}-{}-{cluster_id:x}", notification.revision);
         Event {
             message: Message {
                 id,
                 kind,
-                at: change.at,
+                at: notification.at,
                 text,
                 data: json!({ "rollout": description }),
             },
             confirmation: Some(ConfirmNotification {
                 id: rollout.id,
-                revision: change.revision,
+                revision: notification.revision,
             }),
             subject,
         }
@@ -68,9 +68,9 @@ impl Event {
 }
 
 /// Returns the event type for a rollout notification and the verb phrase for its text.
-fn event_kind_and_phrase(change: &Notification) -> (&'static str, String) {
-    let share = percent(change.share);
-    match change.kind {
+fn event_kind_and_phrase(notification: &Notification) -> (&'static str, String) {
+    let share = percent(notification.share);
+    match notification.kind {
         NotificationKind::Started => ("rollout.started", "has started".to_owned()),
         NotificationKind::SteppedBack => {
             ("rollout.stepped_back", format!("stepped back to {share}%"))

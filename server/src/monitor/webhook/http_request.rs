@@ -168,7 +168,9 @@ impl Sender {
             .await;
 
         let failure = result.as_ref().err();
-        self.failures.inc_by(failure.is_some().into());
+        if failure.is_some() {
+            self.failures.inc();
+        }
         *self.last_failure.lock() = failure.map(|error| Failure {
             at: Instant::now(),
             reason: error.to_string(),

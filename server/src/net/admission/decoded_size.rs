@@ -5,8 +5,8 @@
 use std::marker::PhantomData;
 
 use bytes::Buf;
-use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost::{DecodeError, Message};
 use tonic::Status;
 use tonic::codec::{BufferSettings, DecodeBuf, Decoder};
 
@@ -40,33 +40,52 @@ pub(crate) struct CheckedDecoder<T>(&'static Shape, PhantomData<T>);
 /// malformed.
 pub fn check(message: &[u8], shape: &Shape) -> Result<(), Status> {
     let mut bytes = 0;
-    match add_fields(&mut bytes, message, shape, 0) {
-        Some(()) => Ok(()),
-        None if bytes > DECODED_BYTES_MAX => Err(AdmissionError::TooManyFields.into()),
-        None => Err(Status::invalid_argument("failed to decode request")),
+    add_fields(&mut bytes, message, shape, 0).map_err(|error| match error {
+        ScanError::TooLarge => AdmissionError::TooManyFields.into(),
+        ScanError::Malformed => Status::invalid_argument("failed to decode request"),
+    })
+}
+
+enum ScanError {
+    TooLarge,
+    /// The message is invalid or too deeply nested.
+    Malformed,
+}
+
+impl From<DecodeError> for ScanError {
+    fn from(_: DecodeError) -> Self {
+        Self::Malformed
     }
 }
 
-/// Adds each field's estimated size to `bytes`. Returns `None` if a limit is exceeded or a field is
-/// malformed.
-fn add_fields(bytes: &mut usize, mut message: &[u8], shape: &Shape, depth: usize) -> Option<()> {
+/// Adds each field's estimated size to `bytes`.
+fn add_fields(
+    bytes: &mut usize,
+    mut message: &[u8],
+    shape: &Shape,
+    depth: usize,
+) -> Result<(), ScanError> {
     while !message.is_empty() {
         *bytes += shape.field_bytes;
-        if *bytes > DECODED_BYTES_MAX || depth > DEPTH_MAX {
-            return None;
+        if *bytes > DECODED_BYTES_MAX {
+            return Err(ScanError::TooLarge);
+        }
+        if depth > DEPTH_MAX {
+            return Err(ScanError::Malformed);
         }
 
-        let (number, wire_type) = decode_key(&mut message).ok()?;
+        let (number, wire_type) = decode_key(&mut message)?;
         match shape.nested.iter().find(|(nested, _)| *nested == number) {
-            Some((_, shape)) if wire_type == WireType::LengthDelimited => {
-                let encoded_length = decode_varint(&mut message).ok()?;
-                let length = usize::try_from(encoded_length).ok()?;
-                add_fields(bytes, message.split_off(..length)?, shape, depth + 1)?;
+            Some((_, nested_shape)) if wire_type == WireType::LengthDelimited => {
+                let encoded_length = decode_varint(&mut message)?;
+                let length = usize::try_from(encoded_length).map_err(|_| ScanError::Malformed)?;
+                let payload = message.split_off(..length).ok_or(ScanError::Malformed)?;
+                add_fields(bytes, payload, nested_shape, depth + 1)?;
             }
-            _ => skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()?,
+            _ => skip_field(wire_type, number, &mut message, DecodeContext::default())?,
         }
     }
-    Some(())
+    Ok(())
 }
 
 impl<T> CheckedDecoder<T> {

@@ -91,7 +91,7 @@ impl Methods {
             self.http
                 .iter()
                 .copied()
-                .filter(|method| matches(method.path, path))
+                .filter(|method| route_matches(method.path, path))
         };
         if let Some(method) = routes().find(|method| Some(method.api) == api) {
             return Ok(method);
@@ -118,7 +118,7 @@ impl Methods {
         self.eureka
             .iter()
             .copied()
-            .find(|method| Some(method.api) == api && matches(method.path, &path))
+            .find(|method| Some(method.api) == api && route_matches(method.path, &path))
             .ok_or(AdmissionError::UnknownMethod)
     }
 }
@@ -128,7 +128,7 @@ impl Method {
     pub(super) fn name(&self) -> &'static str {
         match self.api {
             Grpc => self.path.rsplit('/').next().unwrap_or_default(),
-            _ => self.path,
+            Get | Post | Api::Put | Api::Delete => self.path,
         }
     }
 
@@ -151,7 +151,7 @@ impl Method {
     }
 }
 
-fn matches(route: &str, path: &str) -> bool {
+fn route_matches(route: &str, path: &str) -> bool {
     let mut segments = path.split('/');
     for expected in route.split('/') {
         match segments.next() {

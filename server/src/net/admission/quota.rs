@@ -198,8 +198,8 @@ impl Quotas {
             quotas_by_tenant.retain(|_, quota| quota.strong_count() > 0);
         }
 
-        let known = quotas_by_tenant.entry(tenant).or_default();
-        let quota = known.upgrade().unwrap_or_else(|| {
+        let entry = quotas_by_tenant.entry(tenant).or_default();
+        let quota = entry.upgrade().unwrap_or_else(|| {
             Arc::new(Quota {
                 used: Default::default(),
                 subscriptions_max: self.subscriptions_max,
@@ -208,7 +208,7 @@ impl Quotas {
                 runnable: Arc::new(Semaphore::new(RUNNABLE_TASKS_MAX)),
             })
         });
-        *known = Arc::downgrade(&quota);
+        *entry = Arc::downgrade(&quota);
         Some(quota)
     }
 }

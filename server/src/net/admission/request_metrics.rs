@@ -30,9 +30,12 @@ struct CountLabels {
     code: CodeLabel,
 }
 
-/// The HTTP method (empty for gRPC) and the path.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-struct MethodLabel(&'static str, &'static str);
+struct MethodLabel {
+    /// The HTTP method followed by a space, or empty for gRPC.
+    verb: &'static str,
+    path: &'static str,
+}
 
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 struct CodeLabel(Code);
@@ -55,7 +58,10 @@ impl RequestMetrics {
             Api::Put => "PUT ",
             Api::Delete => "DELETE ",
         };
-        let method = MethodLabel(verb, method.path);
+        let method = MethodLabel {
+            verb,
+            path: method.path,
+        };
         let code = CodeLabel(code);
 
         self.counts
@@ -76,7 +82,7 @@ impl RequestMetrics {
 
 impl EncodeLabelValue for MethodLabel {
     fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> fmt::Result {
-        write!(encoder, "{}{}", self.0, self.1)
+        write!(encoder, "{}{}", self.verb, self.path)
     }
 }
 

@@ -35,6 +35,25 @@ pub(crate) enum Protocols {
     Both,
 }
 
+/// The protocol of one request.
+#[derive(Clone, Copy, PartialEq)]
+enum RequestProtocol {
+    Grpc,
+    Http,
+    Eureka,
+}
+
+impl Protocols {
+    fn detect<B>(self, request: &Request<B>) -> RequestProtocol {
+        match self {
+            Self::Grpc => RequestProtocol::Grpc,
+            Self::Both if has_grpc_content_type(request) => RequestProtocol::Grpc,
+            Self::Http | Self::Both => RequestProtocol::Http,
+            Self::Eureka => RequestProtocol::Eureka,
+        }
+    }
+}
+
 #[derive(Clone)]
 pub(super) struct Respond<S> {
     inner: S,
@@ -46,7 +65,7 @@ pub(super) struct ResponseFuture<F> {
     result: Either<F, Ready<Result<Response<Body>, Status>>>,
     connection: Arc<Connection>,
     method: Option<&'static Method>,
-    is_grpc: bool,
+    protocol: RequestProtocol,
     started: Instant,
 }
 
@@ -77,20 +96,8 @@ where
         let client = &self.connection.client;
         client.record_user_agent(request.headers());
 
-        let is_grpc = match self.protocols {
-            Protocols::Grpc => true,
-            Protocols::Http | Protocols::Eureka => false,
-            Protocols::Both => request
-                .headers()
-                .get(CONTENT_TYPE)
-                .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")),
-        };
-        let method = classify(
-            &self.connection.admission.methods,
-            &request,
-            is_grpc,
-            self.protocols,
-        );
+        let protocol = self.protocols.detect(&request);
+        let method = classify(&self.connection.admission.methods, &request, protocol);
 
         // The fields are evaluated only if the span is enabled.
         let span = debug_span!(
@@ -100,11 +107,9 @@ where
         );
 
         // A proxy may call the HTTP API on behalf of its users.
-        let is_http_api = !is_grpc && !matches!(self.protocols, Protocols::Eureka);
-        let user = if is_http_api {
-            client.user(request.headers())
-        } else {
-            None
+        let user = match protocol {
+            RequestProtocol::Http => client.user(request.headers()),
+            RequestProtocol::Grpc | RequestProtocol::Eureka => None,
         };
         request
             .extensions_mut()
@@ -122,7 +127,7 @@ where
             result,
             connection: Arc::clone(&self.connection),
             method: method.ok(),
-            is_grpc,
+            protocol,
             started: Instant::now(),
         };
         response.instrument(span)
@@ -136,7 +141,7 @@ impl<F: Future<Output = Result<Response<Body>, Status>> + Unpin> Future for Resp
         let result = task::ready!(Pin::new(&mut self.result).poll(context));
         let response = match result {
             Ok(response) => response,
-            Err(status) if self.is_grpc => status.into_http(),
+            Err(status) if self.protocol == RequestProtocol::Grpc => status.into_http(),
             Err(status) => HttpError::from(status).into_response().map(Body::new),
         };
 
@@ -159,28 +164,37 @@ impl<F: Future<Output = Result<Response<Body>, Status>> + Unpin> Future for Resp
 
         let is_essential = self.method.is_some_and(Method::is_essential) || client.is_privileged();
         let connection = Arc::clone(&self.connection);
-        let accepted = self.method.filter(|_| error.is_none());
-        let span = accepted.and_then(|method| StreamSpan::open(method.kind));
+        let span = match self.method {
+            Some(method) if error.is_none() => StreamSpan::open(method.kind),
+            Some(_) | None => None,
+        };
         let response =
             response.map(|body| ResponseBody::new(body, connection, is_essential).with_span(span));
         Poll::Ready(Ok(response))
     }
 }
 
+fn has_grpc_content_type<B>(request: &Request<B>) -> bool {
+    request
+        .headers()
+        .get(CONTENT_TYPE)
+        .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
 fn classify<B>(
     methods: &Methods,
     request: &Request<B>,
-    is_grpc: bool,
-    protocols: Protocols,
+    protocol: RequestProtocol,
 ) -> Result<&'static Method, AdmissionError> {
     if request.headers().len() > HEADERS_MAX {
-        Err(AdmissionError::TooManyHeaders)
-    } else if is_grpc {
-        methods.find_grpc(request.uri().path())
-    } else if matches!(protocols, Protocols::Eureka) {
-        methods.find_eureka(request.method(), request.uri().path())
-    } else {
-        methods.find_http(request.method(), request.uri().path())
+        return Err(AdmissionError::TooManyHeaders);
+    }
+
+    let path = request.uri().path();
+    match protocol {
+        RequestProtocol::Grpc => methods.find_grpc(path),
+        RequestProtocol::Http => methods.find_http(request.method(), path),
+        RequestProtocol::Eureka => methods.find_eureka(request.method(), path),
     }
 }
 
@@ -210,8 +224,7 @@ mod tests {
                     ..Methods::default()
                 },
                 &request.body(()).expect("a request"),
-                false,
-                Protocols::Both,
+                RequestProtocol::Http,
             )
             .err()
         };

@@ -41,10 +41,10 @@ pub(super) fn check(path: &str, request: &[u8]) -> Result<(), Status> {
         let fields = SCHEMA.fields.get(type_name).ok_or_else(no_descriptor)?;
         while !bytes.is_empty() {
             let (number, payload) = next_field(&mut bytes).ok_or_else(malformed)?;
-            let known = fields
+            let descriptor = fields
                 .iter()
                 .find(|field| u32::try_from(field.number()) == Ok(number));
-            let Some(field) = known else {
+            let Some(field) = descriptor else {
                 let message = type_name.trim_start_matches('.');
                 return Err(AdmissionError::UnknownField { message, number }.into());
             };

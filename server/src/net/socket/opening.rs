@@ -145,29 +145,31 @@ impl Opening {
     }
 }
 
+/// Returns the contents of the HPACK string at the start of `bytes`, or `None` if the string is
+/// truncated or Huffman-coded.
+fn hpack_string_mut(bytes: &mut [u8]) -> Option<&mut [u8]> {
+    // The first byte's high bit indicates Huffman coding. Lengths of 127 or more continue in the
+    // following bytes, seven bits at a time (RFC 7541, section 5.1).
+    let (start, length) = match *bytes {
+        [length @ 0..127, ..] => (1, usize::from(length)),
+        [127, low @ 0..=127, ..] => (2, 127 + usize::from(low)),
+        [127, low, high @ 0..=127, ..] => {
+            (3, 127 + usize::from(low & 127) + (usize::from(high) << 7))
+        }
+        _ => return None,
+    };
+    bytes.get_mut(start..start + length)
+}
+
 /// Rewrites a multi-address `:authority` in place so that it parses as a single authority.
 fn patch_authority(block: &mut [u8]) {
-    let Some(name) = block
+    let Some(name_start) = block
         .windows(AUTHORITY_NAME.len())
         .position(|window| window == AUTHORITY_NAME)
     else {
         return;
     };
-    let Some((length, value)) = block[name + AUTHORITY_NAME.len()..].split_first_mut() else {
-        return;
-    };
-
-    // Decode the HPACK string length. Lengths of 127 or more continue in the following bytes. The
-    // high bit indicates Huffman coding, and such values are left alone.
-    let (length, skipped) = match (*length, &*value) {
-        (127, [more @ 0..=127, ..]) => (127 + usize::from(*more), 1),
-        (127, [low, high @ 0..=127, ..]) => {
-            (127 + usize::from(low & 127) + (usize::from(*high) << 7), 2)
-        }
-        (length @ 0..127, _) => (usize::from(length), 0),
-        _ => return,
-    };
-    let Some(value) = value.get_mut(skipped..skipped + length) else {
+    let Some(value) = hpack_string_mut(&mut block[name_start + AUTHORITY_NAME.len()..]) else {
         return;
     };
 

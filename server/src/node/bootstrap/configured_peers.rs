@@ -16,7 +16,7 @@ use trimtab_registry::replica::ReplicaId;
 use crate::cluster::Cluster;
 use crate::monitor::alarms::other_clusters;
 use crate::raft::other_clusters::OtherPeer;
-use crate::raft::transport::identify_at;
+use crate::raft::transport::{LocalReplica, identify_at};
 
 /// Interval between rounds of `Identify` requests.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,35 +27,22 @@ pub(crate) async fn check(cluster: Arc<Cluster>, addresses: Vec<String>) {
     let peers = &cluster.peers;
     let local = peers.local();
     loop {
-        let mut known: Vec<String> = peers
+        let mut member_addresses: Vec<String> = peers
             .ids()
             .into_iter()
             .filter_map(|id| peers.address(id))
             .collect();
-        known.push(local.contact.address.clone());
+        member_addresses.push(local.contact.address.clone());
 
-        let others = addresses.iter().filter(|address| !known.contains(address));
-        let requests = others.map(|address| async move {
-            let response = identify_at(
-                &local.dialer,
-                address,
-                ReplicaId::NONE,
-                local.id,
-                local.contact.disk_id,
-            )
-            .await;
-            let cluster_id = response.ok()?.cluster_id;
-            let is_other_cluster = cluster_id != 0 && cluster_id != local.cluster_id;
-            is_other_cluster.then(|| OtherPeer {
-                address: address.clone(),
-                cluster_id,
-            })
-        });
-        let found = join_all(requests).await.into_iter().flatten().next();
+        let requests = addresses
+            .iter()
+            .filter(|address| !member_addresses.contains(address))
+            .map(|address| probe_for_other_cluster(local, address));
+        let foreign_peer = join_all(requests).await.into_iter().flatten().next();
 
-        let before = cluster.other_clusters.replace_peer(found.clone());
-        if let Some(peer) = found
-            && before.as_ref() != Some(&peer)
+        let previous_peer = cluster.other_clusters.replace_peer(foreign_peer.clone());
+        if let Some(peer) = foreign_peer
+            && previous_peer.as_ref() != Some(&peer)
         {
             warn!(
                 "{}",
@@ -65,4 +52,25 @@ pub(crate) async fn check(cluster: Arc<Cluster>, addresses: Vec<String>) {
 
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns the replica at `address` if it responds and belongs to another cluster.
+async fn probe_for_other_cluster(local: &LocalReplica, address: &str) -> Option<OtherPeer> {
+    let request = identify_at(
+        &local.dialer,
+        address,
+        ReplicaId::NONE,
+        local.id,
+        local.contact.disk_id,
+    );
+    let cluster_id = request.await.ok()?.cluster_id;
+
+    let has_cluster = cluster_id != 0;
+    if !has_cluster || cluster_id == local.cluster_id {
+        return None;
+    }
+    Some(OtherPeer {
+        address: address.to_owned(),
+        cluster_id,
+    })
 }

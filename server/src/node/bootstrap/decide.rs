@@ -7,7 +7,7 @@ use trimtab_registry::replica::ReplicaId;
 
 use super::error::BootstrapError;
 use crate::auth::tls_settings::Dialer;
-use crate::raft::membership::{Member, cluster_id};
+use crate::raft::membership::{Contact, cluster_id};
 use crate::raft::other_clusters::OtherMember;
 
 /// The local replica, before it belongs to a cluster.
@@ -32,7 +32,7 @@ pub(super) enum Decision {
     /// The cluster with this ID lists this replica as a member. Join it with an empty log.
     Join(u64),
     /// All initial members responded, so create the cluster.
-    Create(BTreeMap<ReplicaId, Member>),
+    Create(BTreeMap<ReplicaId, Contact>),
 }
 
 /// Decides what an initial member should do, given all initial members' `addresses` and its peers'
@@ -48,7 +48,7 @@ pub(super) fn decide_new_cluster(
 ) -> Result<Decision, BootstrapError> {
     let mut initial_members = BTreeMap::from([(
         replica.id,
-        Member {
+        Contact {
             address: replica.address.clone(),
             disk_id: replica.disk_id,
         },
@@ -56,7 +56,7 @@ pub(super) fn decide_new_cluster(
     let mut unresponsive = Vec::new();
     let mut reasons_to_wait = Vec::new();
     // Responses from initial members that already belong to a cluster.
-    let mut members = Vec::new();
+    let mut member_responses = Vec::new();
 
     for (id, response) in responses {
         let Ok(response) = response else {
@@ -69,9 +69,9 @@ pub(super) fn decide_new_cluster(
         }
 
         if response.cluster_id != 0 {
-            members.push(Ok(response.clone()));
+            member_responses.push(Ok(response.clone()));
         }
-        let member = Member {
+        let member = Contact {
             address: response.address.clone(),
             disk_id: response.disk_id,
         };
@@ -84,12 +84,17 @@ pub(super) fn decide_new_cluster(
     let has_same_initial_members = |member: &IdentifyResponse| {
         member.cluster_id == cluster_id(&initial_members) && member.known_disk == replica.disk_id
     };
-    if all_responded && members.iter().flatten().all(has_same_initial_members) {
+    if all_responded
+        && member_responses
+            .iter()
+            .flatten()
+            .all(has_same_initial_members)
+    {
         return Ok(Decision::Create(initial_members));
     }
 
-    if !members.is_empty() {
-        return Ok(match decide_join(replica, &members)? {
+    if !member_responses.is_empty() {
+        return Ok(match decide_join(replica, &member_responses)? {
             Decision::Wait(waiting_for) => Decision::WaitForAdmission(waiting_for),
             decision => decision,
         });
@@ -165,16 +170,16 @@ pub(super) fn decide_join(
 
     // Require all responding members to agree, because a removed replica (or an attacker with its
     // key) can still respond.
-    let mut others = members.clone();
-    if let Some(first) = others.next()
-        && let Some(other) = others.find(|response| {
-            (response.cluster_id, response.removed) != (first.cluster_id, first.removed)
-        })
+    let disagree = |a: &IdentifyResponse, b: &IdentifyResponse| {
+        a.cluster_id != b.cluster_id || a.removed != b.removed
+    };
+    if let Some(first) = members.clone().next()
+        && let Some(dissenter) = members.clone().find(|member| disagree(first, member))
     {
         return Ok(Decision::Wait(format!(
             "the replicas at {} and {} to agree on cluster membership. If one of them was \
              removed, drop its address from --join or --peers",
-            first.address, other.address
+            first.address, dissenter.address
         )));
     }
 
@@ -197,9 +202,9 @@ fn reason_to_wait(replica: &NewReplica, responses: &[IdentifyResult]) -> String 
         .iter()
         .flatten()
         .filter(|response| response.cluster_id != 0);
-    let knows_other_disk = members.clone().find(|response| response.known_disk != 0);
+    let member_with_old_disk = members.clone().find(|response| response.known_disk != 0);
     let NewReplica { id, address, .. } = replica;
-    match (knows_other_disk, members.next()) {
+    match (member_with_old_disk, members.next()) {
         (Some(member), _) => format!(
             "`trimtab cluster readmit {id}`: the cluster at {} has a different data directory on \
              record for replica {id}. If that directory still exists, restart the replica with it \
@@ -275,8 +280,8 @@ mod tests {
         }
     }
 
-    fn all() -> BTreeMap<ReplicaId, Member> {
-        let member = |id| Member {
+    fn all() -> BTreeMap<ReplicaId, Contact> {
+        let member = |id| Contact {
             address: format!("a:{id}"),
             disk_id: 10 + id,
         };

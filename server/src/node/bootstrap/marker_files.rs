@@ -88,18 +88,18 @@ impl MarkerFiles {
         self.remove(REJOIN_FILE)
     }
 
-    pub(super) fn write_new(&self, cluster_id: u64) -> io::Result<()> {
+    pub(super) fn write_new_registry(&self, cluster_id: u64) -> io::Result<()> {
         let content = format!("{cluster_id:016x}");
         replace_file(&self.directory.join(NEW_REGISTRY_FILE), content.as_bytes())
     }
 
     /// Returns whether this replica created the cluster on its own and may still abandon it.
-    pub(super) fn is_new(&self, cluster_id: u64) -> bool {
+    pub(super) fn is_new_registry(&self, cluster_id: u64) -> bool {
         let content = self.read(NEW_REGISTRY_FILE).ok().flatten();
         content.is_some_and(|content| content == format!("{cluster_id:016x}"))
     }
 
-    pub(super) fn remove_new(&self) -> io::Result<()> {
+    pub(super) fn remove_new_registry(&self) -> io::Result<()> {
         self.remove(NEW_REGISTRY_FILE)
     }
 

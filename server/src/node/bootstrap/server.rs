@@ -46,17 +46,17 @@ impl BootstrapServer {
         response: IdentifyResponse,
     ) -> Self {
         let closing = CancellationToken::new();
-        let (waiting_for, status_text) = watch::channel(String::new());
-        let (contacts, contact) = watch::channel(None);
+        let (waiting_for, waiting_for_rx) = watch::channel(String::new());
+        let (contact_tx, contact) = watch::channel(None);
         let response = watch::Sender::new(response);
 
         let peer = BootstrapPeer {
             response: response.subscribe(),
-            waiting_for: status_text.clone(),
-            contacts,
+            waiting_for: waiting_for_rx.clone(),
+            contact_tx,
         };
         let unavailable = move || {
-            let status = bootstrapping_status(&status_text);
+            let status = bootstrapping_status(&waiting_for_rx);
             async move { status.into_http::<tonic::body::Body>() }
         };
         let routes = Routes::new(PeerServer::new(peer))
@@ -87,12 +87,12 @@ impl BootstrapServer {
         wait: Duration,
     ) -> Option<OtherMember> {
         let mut contact = self.contact.clone();
-        let is_other = |contact: &Option<OtherMember>| {
+        let is_other_cluster = |contact: &Option<OtherMember>| {
             contact
                 .as_ref()
                 .is_some_and(|member| member.cluster_id != own_cluster_id)
         };
-        let result = timeout(wait, contact.wait_for(is_other)).await;
+        let result = timeout(wait, contact.wait_for(is_other_cluster)).await;
         let Ok(Ok(member)) = result else {
             // The wait timed out or the server stopped.
             return None;
@@ -133,7 +133,7 @@ impl Drop for BootstrapServer {
 struct BootstrapPeer {
     response: watch::Receiver<IdentifyResponse>,
     waiting_for: watch::Receiver<String>,
-    contacts: watch::Sender<Option<OtherMember>>,
+    contact_tx: watch::Sender<Option<OtherMember>>,
 }
 
 fn bootstrapping_status(waiting_for: &watch::Receiver<String>) -> Status {
@@ -160,7 +160,7 @@ impl Peer for BootstrapPeer {
         if let Some(batch) = request.into_inner().message().await?
             && let Some(member) = OtherMember::from_request(&batch)
         {
-            self.contacts.send_replace(Some(member));
+            self.contact_tx.send_replace(Some(member));
         }
         Err(bootstrapping_status(&self.waiting_for))
     }

@@ -57,6 +57,12 @@ pub(super) struct Connector {
     lookups: Arc<Semaphore>,
 }
 
+/// A stream that is ready for the HTTP handshake.
+struct ConnectedStream {
+    stream: ClientStream,
+    is_http2: bool,
+}
+
 /// Spawns a connection's tasks so that they can be canceled together. Without this, an HTTP/2
 /// connection task could hang on an endpoint that never reads.
 #[derive(Clone, Debug, Default)]
@@ -134,7 +140,7 @@ impl Connector {
         &self,
         endpoint: &Endpoint,
     ) -> Result<(Incoming, DropGuard), ScrapeError> {
-        let (stream, is_http2) = self.connect(endpoint).await?;
+        let ConnectedStream { stream, is_http2 } = self.connect(endpoint).await?;
         let stream = TokioIo::new(stream);
         let tasks = Tasks::default();
         let guard = tasks.0.clone().drop_guard();
@@ -187,8 +193,7 @@ impl Connector {
         }
     }
 
-    /// Connects to `endpoint` and returns the stream and whether it uses HTTP/2.
-    async fn connect(&self, endpoint: &Endpoint) -> Result<(ClientStream, bool), ScrapeError> {
+    async fn connect(&self, endpoint: &Endpoint) -> Result<ConnectedStream, ScrapeError> {
         let addresses = self.resolve(endpoint.authority()).await?;
         if let Some(local) = addresses
             .iter()
@@ -204,7 +209,10 @@ impl Connector {
         let Some((credentials, identity)) =
             self.credentials.as_ref().zip(endpoint.identity.clone())
         else {
-            return Ok((Either::Right(stream), endpoint.is_http2));
+            return Ok(ConnectedStream {
+                stream: Either::Right(stream),
+                is_http2: endpoint.is_http2,
+            });
         };
 
         let mut config = credentials
@@ -216,7 +224,10 @@ impl Connector {
             .await
             .map_err(request_error)?;
         let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-        Ok((Either::Left(stream), is_http2))
+        Ok(ConnectedStream {
+            stream: Either::Left(stream),
+            is_http2,
+        })
     }
 
     async fn resolve(&self, authority: String) -> Result<Vec<SocketAddr>, ScrapeError> {

@@ -25,7 +25,7 @@ impl AtomicFile {
     /// the link left intact.
     pub fn create(path: &Path, overwrite: bool) -> Result<Self, BackupError> {
         if !overwrite && fs::symlink_metadata(path).is_ok() {
-            return Err(exists(path));
+            return Err(exists_error(path));
         }
 
         let path = &resolve_symlinks(path).map_err(io_error("follow symlink", path))?;
@@ -67,7 +67,7 @@ impl AtomicFile {
             self.file.persist_noclobber(&path)
         };
         renamed.map_err(|error| match error.error.kind() {
-            io::ErrorKind::AlreadyExists => exists(&path),
+            io::ErrorKind::AlreadyExists => exists_error(&path),
             _ => io_error("write", &path)(error.error),
         })?;
 
@@ -103,7 +103,7 @@ fn parent(path: &Path) -> &Path {
     }
 }
 
-fn exists(path: &Path) -> BackupError {
+fn exists_error(path: &Path) -> BackupError {
     let path = path.to_owned();
     BackupError::Exists { path }
 }

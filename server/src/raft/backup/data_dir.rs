@@ -14,7 +14,7 @@ use crate::raft::message::check_entries;
 use crate::raft::start::StartError;
 use crate::raft::storage::error::StorageError;
 use crate::raft::storage::records::Identity;
-use crate::raft::storage::recovery::read_stopped;
+use crate::raft::storage::recovery::{StoredReplica, read_stopped};
 use crate::raft::storage::salvage::salvage;
 
 #[derive(Debug)]
@@ -65,17 +65,17 @@ impl StoppedReplica {
     /// Like [`StoppedReplica::read`], but stops at the first damaged entry instead of failing.
     pub fn read_up_to_damage(directory: &Path) -> Result<Self, BackupError> {
         let (identity, saved, damage) = match read_stopped(directory) {
-            Ok((identity, saved)) => (identity, saved, None),
+            Ok(StoredReplica { identity, state }) => (identity, state, None),
             Err(StorageError::Damaged { path, reason }) => {
-                let Some(found) = salvage(directory) else {
+                let Some(salvaged) = salvage(directory) else {
                     return Err(BackupError::NothingReadable { path, reason });
                 };
                 let damage = Damage {
                     path,
                     reason,
-                    loses_entries: !found.is_complete,
+                    loses_entries: !salvaged.is_complete,
                 };
-                (found.identity, Some(found.saved), Some(damage))
+                (salvaged.identity, Some(salvaged.saved), Some(damage))
             }
             Err(error) => return Err(error.into()),
         };

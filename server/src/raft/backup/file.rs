@@ -12,10 +12,12 @@ use super::error::BackupError;
 use super::format::{FILE_BYTES_MAX, FormatError, decode};
 use crate::raft::entry::{State, decode_state};
 
+/// A decoded snapshot file.
 #[derive(Debug)]
 pub struct SnapshotFile {
     pub header: SnapshotFileHeader,
     pub state: State,
+    /// The file's size.
     pub bytes: u64,
 }
 
@@ -24,23 +26,31 @@ impl SnapshotFile {
     pub fn read(path: &Path) -> Result<Self, BackupError> {
         let file = File::open(path).map_err(io_error(path))?;
         let length = file.metadata().map_err(io_error(path))?.len();
-        Self::read_from(file, length, path)
+        Self::read_from(file, Some(length), path)
     }
 
-    /// Reads and validates a snapshot from a stream. `length` is 0 if unknown, and `path` is only
-    /// used in error messages.
-    pub fn read_from(source: impl Read, length: u64, path: &Path) -> Result<Self, BackupError> {
-        let content = read_bounded(source, length, path)?;
+    /// Reads and validates a snapshot from a stream.
+    ///
+    /// `length` is its size in bytes, if known. `path` is only used in error messages.
+    pub fn read_from(
+        reader: impl Read,
+        length: Option<u64>,
+        path: &Path,
+    ) -> Result<Self, BackupError> {
+        let content = read_bounded(reader, length, path)?;
         let bytes = content.len() as u64;
 
-        let (mut header, state) = decode(&content).map_err(|source| {
+        let (mut header, encoded_state) = decode(&content).map_err(|source| {
             let path = path.to_owned();
             match source {
                 FormatError::Version { .. } => BackupError::Version { path, source },
-                _ => BackupError::Unusable { path, source },
+                FormatError::BadMagic
+                | FormatError::Damaged
+                | FormatError::Header(_)
+                | FormatError::HeaderLength(_) => BackupError::Unusable { path, source },
             }
         })?;
-        let state = decode_state(&state).map_err(|source| BackupError::State {
+        let state = decode_state(&encoded_state).map_err(|source| BackupError::State {
             path: path.to_owned(),
             source,
         })?;
@@ -64,20 +74,23 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     }
 }
 
-fn read_bounded(source: impl Read, length: u64, path: &Path) -> Result<Bytes, BackupError> {
+fn read_bounded(reader: impl Read, length: Option<u64>, path: &Path) -> Result<Bytes, BackupError> {
     let too_large = |found| BackupError::TooLarge {
         path: path.to_owned(),
         found,
         max: FILE_BYTES_MAX,
     };
-    if length > FILE_BYTES_MAX {
+    if let Some(length) = length
+        && length > FILE_BYTES_MAX
+    {
         return Err(too_large(length));
     }
 
-    let mut content = Vec::with_capacity(usize::try_from(length).unwrap_or(0));
+    let capacity = length.and_then(|length| usize::try_from(length).ok());
+    let mut content = Vec::with_capacity(capacity.unwrap_or(0));
     // Pipes and devices don't report a length, so bound the read as well. One extra byte is enough
     // to detect oversized input.
-    let mut bounded = source.take(FILE_BYTES_MAX + 1);
+    let mut bounded = reader.take(FILE_BYTES_MAX + 1);
     bounded.read_to_end(&mut content).map_err(io_error(path))?;
     if content.len() as u64 > FILE_BYTES_MAX {
         return Err(too_large(content.len() as u64));

@@ -13,7 +13,7 @@ use trimtab_tls::{Role, RoleMapping};
 use super::error::BackupError;
 use super::file::SnapshotFile;
 use crate::raft::initial_state::bootstrap_state_with;
-use crate::raft::membership::{Member, cluster_id};
+use crate::raft::membership::{Contact, cluster_id};
 use crate::raft::storage::files::CALLERS_FILE;
 use crate::raft::storage::records::Identity;
 use crate::raft::storage::recovery::check_complete;
@@ -98,23 +98,24 @@ pub fn restore(
     registry.rebase_revisions(at).map_err(|_| out_of_range())?;
     registry.suspect_all();
 
-    let fresh = Identity::without_cluster(options.replica_id, rand::random());
-    let initial_member = Member {
+    let new_identity = Identity::without_cluster(options.replica_id, rand::random());
+    let initial_member = Contact {
         address: options.advertise.clone(),
-        disk_id: fresh.disk_id,
+        disk_id: new_identity.disk_id,
     };
     let initial_members = BTreeMap::from([(options.replica_id, initial_member)]);
     let identity = Identity {
         cluster_id: cluster_id(&initial_members),
-        ..fresh
+        ..new_identity
     };
 
-    let restored = bootstrap_state_with(&initial_members, &registry, snapshot.header.cluster_id);
+    let initial_state =
+        bootstrap_state_with(&initial_members, &registry, snapshot.header.cluster_id);
     Storage::create(
         directory,
         identity,
-        &restored.snapshot,
-        &restored.hard_state,
+        &initial_state.snapshot,
+        &initial_state.hard_state,
         options.settle,
     )?;
     Ok(Restored {
@@ -145,11 +146,11 @@ fn check_empty(directory: &Path) -> Result<(), BackupError> {
         return Ok(());
     };
 
-    let found = entry.map_err(io_error)?.file_name();
+    let name = entry.map_err(io_error)?.file_name();
     // Prefer the more specific error for an interrupted restore or a lost log.
     check_complete(directory)?;
     Err(BackupError::NotEmpty {
         directory: directory.to_owned(),
-        found: found.to_string_lossy().into_owned(),
+        found: name.to_string_lossy().into_owned(),
     })
 }

@@ -108,10 +108,8 @@ impl Handle {
         table
             .values()
             .filter_map(|peer| {
-                Some((
-                    peer.last_response_at,
-                    ReplicaId(peer.last.leader_if_current?),
-                ))
+                let leader = ReplicaId(peer.last.leader_if_current?);
+                Some((peer.last_response_at, leader))
             })
             .filter(|(_, leader)| *leader != self.id())
             .max()
@@ -142,13 +140,13 @@ fn holds_since(holds: bool, previous: Option<Instant>, now: Instant) -> Option<I
     if holds { previous.or(Some(now)) } else { None }
 }
 
-/// Waits for a health-related status field to differ from `known`. The other fields change with
+/// Waits for a health-related status field to differ from `previous`. The other fields change with
 /// every command and would cause too many wakeups.
 async fn wait_for_status_change(
     status: &mut watch::Receiver<ConsensusStatus>,
-    known: &ConsensusStatus,
+    previous: &ConsensusStatus,
 ) {
-    let fields = |status: &ConsensusStatus| {
+    let health_fields = |status: &ConsensusStatus| {
         (
             status.has_leader(),
             status.caught_up,
@@ -156,7 +154,7 @@ async fn wait_for_status_change(
         )
     };
     if status
-        .wait_for(|status| fields(status) != fields(known))
+        .wait_for(|status| health_fields(status) != health_fields(previous))
         .await
         .is_err()
     {

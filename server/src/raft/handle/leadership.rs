@@ -12,7 +12,8 @@ impl Handle {
         &self,
         mut work: impl FnMut(u64) -> F,
     ) {
-        let term_of = |status: &ConsensusStatus| status.is_caught_up_leader.then_some(status.term);
+        let leader_term =
+            |status: &ConsensusStatus| status.is_caught_up_leader.then_some(status.term);
         let mut status = self.status();
         loop {
             let leadership = status.wait_for(|status| status.is_caught_up_leader).await;
@@ -21,13 +22,13 @@ impl Handle {
             };
 
             // If the work completes early, wait for the next term before running it again.
-            let work = async {
+            let work_then_idle = async {
                 work(term).await;
                 std::future::pending().await
             };
             let leadership_lost = async {
                 status
-                    .wait_for(|status| term_of(status) != Some(term))
+                    .wait_for(|status| leader_term(status) != Some(term))
                     .await
                     .is_ok()
             };
@@ -36,7 +37,7 @@ impl Handle {
             let is_raft_running: bool = tokio::select! {
                 biased;
                 is_raft_running = leadership_lost => is_raft_running,
-                never = work => never,
+                never = work_then_idle => never,
             };
             if !is_raft_running {
                 return;

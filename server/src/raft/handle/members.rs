@@ -11,9 +11,15 @@ use super::{Handle, LEADER_TIMEOUT, OUTCOME_TIMEOUT};
 use crate::raft::conf_change::{Change, LeaderTransferError};
 use crate::raft::request::{Input, Priority, Reply};
 
+/// The result of a successful membership change request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChangeOutcome {
+    Applied,
+    AlreadyInEffect,
+}
+
 impl Handle {
-    /// Makes a membership change and waits until a majority of voters know about it. Returns
-    /// `false` if it was already in effect.
+    /// Makes a membership change and waits until a majority of voters know about it.
     ///
     /// # Errors
     ///
@@ -24,22 +30,22 @@ impl Handle {
         &self,
         change: Change,
         record: Record,
-    ) -> Result<bool, ProposeError> {
+    ) -> Result<ChangeOutcome, ProposeError> {
         let (reply, response): (Reply<Option<u64>>, _) = oneshot::channel();
         self.queue(Input::Change(change, record, reply), Priority::High)?;
 
         let deadline = Instant::now() + OUTCOME_TIMEOUT;
-        let unknown = || ProposeError::Unknown {
+        let unknown_outcome = || ProposeError::Unknown {
             reason: format!("it did not complete within {} s", OUTCOME_TIMEOUT.as_secs()),
         };
         let applied = match timeout_at(deadline, response).await {
             Ok(Ok(result)) => result?,
             // A dropped reply channel means that the request was never dequeued.
             Ok(Err(_)) => return Err(self.stopped_error()),
-            Err(_) => return Err(unknown()),
+            Err(_) => return Err(unknown_outcome()),
         };
         let Some(index) = applied else {
-            return Ok(false);
+            return Ok(ChangeOutcome::AlreadyInEffect);
         };
 
         // The Raft thread replies mid-round, but doesn't publish its status until the round ends.
@@ -48,8 +54,8 @@ impl Handle {
         let is_published =
             |status: &ConsensusStatus| status.applied >= index || status.fatal.is_some();
         match timeout_at(deadline, status.wait_for(is_published)).await {
-            Ok(_) => Ok(true),
-            Err(_) => Err(unknown()),
+            Ok(_) => Ok(ChangeOutcome::Applied),
+            Err(_) => Err(unknown_outcome()),
         }
     }
 

@@ -18,8 +18,24 @@ use super::super::message::MessageError;
 use super::Handle;
 use crate::raft::membership::{Sender, could_change_without};
 
-/// The replica and disk IDs of an unknown sender that has already been accepted on a stream.
-pub type VerifiedSender = Option<(ReplicaId, u64)>;
+/// Identifies the sender of a Raft message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SenderId {
+    pub id: ReplicaId,
+    pub disk_id: u64,
+}
+
+/// An unknown sender that has already been accepted on a stream.
+pub type VerifiedSender = Option<SenderId>;
+
+/// What the other members report about an unknown sender.
+enum PeerVerdict {
+    /// At least one member lists the sender as a voter.
+    Voter,
+    /// None of the members that responded lists the sender as a voter.
+    NotAVoter,
+    NoResponse,
+}
 
 impl Handle {
     /// Verifies the sender of Raft messages. Reuse `verified` across a stream to cache the result.
@@ -29,10 +45,10 @@ impl Handle {
     /// Returns [`MessageError::NotAMember`] if the sender can't be verified.
     pub async fn check_sender(
         &self,
-        sender: (ReplicaId, u64),
+        sender: SenderId,
         verified: &mut VerifiedSender,
     ) -> Result<(), MessageError> {
-        let (id, disk_id) = sender;
+        let SenderId { id, disk_id } = sender;
         let (was_member, may_be_replaced) = {
             let status = self.inner.status.borrow();
             let membership = &status.members.membership;
@@ -56,8 +72,12 @@ impl Handle {
         // configuration may have been written before they were removed.
         let is_configured = !was_member && self.inner.peers.is_configured(id);
         if !is_configured {
-            // If no member responds, they may all have been replaced (see the module docs).
-            let is_accepted = self.is_known_to_peers(id).await.unwrap_or(may_be_replaced);
+            let is_accepted = match self.ask_peers_about(id).await {
+                PeerVerdict::Voter => true,
+                PeerVerdict::NotAVoter => false,
+                // The members may all have been replaced (see the module docs).
+                PeerVerdict::NoResponse => may_be_replaced,
+            };
             if !is_accepted {
                 return Err(MessageError::NotAMember { from: id });
             }
@@ -66,25 +86,25 @@ impl Handle {
         Ok(())
     }
 
-    /// Returns whether any other member lists `id` as a voter, or `None` if none respond. Learners
-    /// don't matter here because they never lead or request votes.
-    async fn is_known_to_peers(&self, id: ReplicaId) -> Option<bool> {
+    /// Asks the other members whether `id` is a voter. Learners don't matter here because they
+    /// never lead or request votes.
+    async fn ask_peers_about(&self, id: ReplicaId) -> PeerVerdict {
         let peers = &self.inner.peers;
         let members = peers.ids().into_iter().filter(|member| *member != id);
         let mut responses: FuturesUnordered<_> =
             members.map(|member| peers.identify(member)).collect();
 
-        let mut is_known = None;
+        let mut verdict = PeerVerdict::NoResponse;
         while let Some(response) = responses.next().await {
             let Ok(response) = response else { continue };
             if response.cluster_id != self.cluster_id() {
                 continue;
             }
             if response.voters.iter().any(|voter| voter.replica_id == id.0) {
-                return Some(true);
+                return PeerVerdict::Voter;
             }
-            is_known = Some(false);
+            verdict = PeerVerdict::NotAVoter;
         }
-        is_known
+        verdict
     }
 }

@@ -12,7 +12,7 @@ use trimtab_registry::replica::ReplicaId;
 use super::super::error::DeliverError;
 use super::super::message::{self, MessageError};
 use super::{Handle, RETRY_BACKOFF};
-use crate::raft::membership::Member;
+use crate::raft::membership::Contact;
 use crate::raft::node::{decode_snapshot_message, is_accepted_from_any_sender};
 use crate::raft::request::Input;
 use crate::raft::storage::records::Identity;
@@ -57,7 +57,7 @@ impl Handle {
         let messages = request
             .messages
             .into_iter()
-            .map(|message| self.check_address(from, message::decode(message)?))
+            .map(|message| self.check_envelope(from, message::decode(message)?))
             .collect::<Result<Vec<_>, _>>()?;
         let count = messages.len() as u64;
 
@@ -71,7 +71,7 @@ impl Handle {
         let may_lead = messages.iter().any(|message| {
             is_accepted_from_any_sender(message.get_msg_type()) && message.term >= term
         });
-        let contact = Member {
+        let contact = Contact {
             address: request.from_address,
             disk_id: request.from_disk,
         };
@@ -101,7 +101,7 @@ impl Handle {
     /// [`crate::raft::snapshot_receiver::SnapshotReceiver`].
     pub async fn install(&self, from_disk: u64, message: Message) -> Result<(), DeliverError> {
         message::check(&message)?;
-        let message = self.check_address(ReplicaId(message.from), message)?;
+        let message = self.check_envelope(ReplicaId(message.from), message)?;
 
         let decoding = spawn_blocking(move || {
             let state = decode_snapshot_message(&message)?;
@@ -129,7 +129,7 @@ impl Handle {
     }
 
     /// Checks that `message` was sent by `from` and is addressed to this replica.
-    fn check_address(&self, from: ReplicaId, message: Message) -> Result<Message, MessageError> {
+    fn check_envelope(&self, from: ReplicaId, message: Message) -> Result<Message, MessageError> {
         if message.to != self.id().0 {
             return Err(MessageError::Misdirected {
                 found: ReplicaId(message.to),

@@ -3,6 +3,7 @@
 use std::mem;
 
 use super::*;
+use crate::raft::ready::ReadIndex;
 
 impl Replica {
     /// Returns the next batch, or `None` if there's no work or the previous batch hasn't been saved
@@ -138,8 +139,11 @@ impl Replica {
         self.confirm_change(&mut effects);
 
         for read in reads {
-            if let Some(id) = self.local_read_id(&read.request_ctx) {
-                effects.reads.push((id, read.index));
+            if let Some(read_id) = self.local_read_id(&read.request_ctx) {
+                effects.reads.push(ReadIndex {
+                    read_id,
+                    index: read.index,
+                });
             }
         }
 

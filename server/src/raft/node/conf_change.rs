@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use raft::eraftpb::{ConfChangeType, Entry, EntryType, Message, MessageType};
+use raft::eraftpb::{ConfChangeType, Entry, EntryType};
 
 use super::super::membership::{MEMBERS_MAX, Record};
 use super::*;
@@ -19,6 +19,7 @@ use crate::raft::conf_change::{
     Change, ChangeError, ChangeProposal, ConfChangeEntry, LeaderTransferError, PROMOTE_LAG_MAX,
     check_voters, entry_cluster_change,
 };
+use crate::raft::ready::AppliedChange;
 use trimtab_registry::event::Event;
 use trimtab_registry::text::Identity;
 
@@ -27,7 +28,7 @@ struct CheckedChange {
     /// Each Raft operation and the replica it applies to.
     steps: Vec<(ConfChangeType, ReplicaId)>,
     /// The members being added.
-    added: BTreeMap<ReplicaId, Member>,
+    added: BTreeMap<ReplicaId, Contact>,
 }
 
 /// A membership change that this leader has applied. It remains unconfirmed until a majority has
@@ -35,7 +36,7 @@ struct CheckedChange {
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedChange {
     /// The change's proposals and the index at which each was applied.
-    proposals: Vec<(ProposalId, u64)>,
+    proposals: Vec<AppliedChange>,
     /// The index of the empty entry that confirms the change, once appended.
     confirmed_by: Option<u64>,
 }
@@ -97,7 +98,8 @@ impl Replica {
             Change::Promote { id, replacing } => self.check_promote(*id, *replacing)?,
             Change::Remove { id, force } => self.check_remove(*id, *force)?,
             Change::RemoveDisk { id, disk_id } if self.membership().has(*id, *disk_id) => {
-                self.check_remove(*id, false)?
+                let force = false;
+                self.check_remove(*id, force)?
             }
             Change::RemoveDisk { .. } => None,
         };
@@ -107,17 +109,14 @@ impl Replica {
             return Ok(ChangeProposal::Unchanged);
         };
 
-        let logged = ConfChangeEntry::new(&steps, added, Some(record));
+        let change_entry = ConfChangeEntry::new(&steps, added, Some(record));
         let mut entry = Entry {
-            data: logged.to_bytes(),
+            data: change_entry.to_bytes(),
             context: Bytes::copy_from_slice(&proposal_id.to_bytes()),
             ..Entry::default()
         };
         entry.set_entry_type(EntryType::EntryConfChangeV2);
-        let mut message = Message::default();
-        message.set_msg_type(MessageType::MsgPropose);
-        message.from = self.id().0;
-        message.set_entries(vec![entry]);
+        let message = proposal_message(self.id(), vec![entry]);
         self.node.step(message).map_err(|_| ChangeError::Full)?;
 
         // If another change is pending, Raft silently appends an empty entry instead. The only way
@@ -177,7 +176,7 @@ impl Replica {
     fn check_add(
         &self,
         id: ReplicaId,
-        member: &Member,
+        member: &Contact,
     ) -> Result<Option<CheckedChange>, ChangeError> {
         let members = self.membership();
         if members.has(id, member.disk_id) {
@@ -190,11 +189,11 @@ impl Replica {
             return Err(ChangeError::DiskRemoved { id });
         }
 
-        for (other, known) in members.iter() {
-            if known.disk_id == member.disk_id {
+        for (other, contact) in members.iter() {
+            if contact.disk_id == member.disk_id {
                 return Err(ChangeError::DiskTaken { id, other });
             }
-            if known.address == member.address {
+            if contact.address == member.address {
                 let address = member.address.clone();
                 return Err(ChangeError::AddressTaken { id, address, other });
             }
@@ -331,18 +330,18 @@ impl Replica {
             return Err(FatalError::MembershipChange { index, reason });
         }
 
-        let logged = ConfChangeEntry::from_bytes(&entry.data)
+        let change_entry = ConfChangeEntry::from_bytes(&entry.data)
             .map_err(|source| FatalError::UnreadableEntry { index, source })?;
-        let impossible = |reason: String| FatalError::MembershipChange { index, reason };
+        let invalid_change = |reason: String| FatalError::MembershipChange { index, reason };
         let roles = self
             .node
-            .apply_conf_change(&logged.conf)
-            .map_err(|error| impossible(error.to_string()))?;
+            .apply_conf_change(&change_entry.conf)
+            .map_err(|error| invalid_change(error.to_string()))?;
 
         let mut membership = self.membership().clone();
-        membership.apply(index, logged.added, &roles);
+        membership.apply(index, change_entry.added, &roles);
         if let Some(violation) = membership.violation(&roles) {
-            return Err(impossible(violation));
+            return Err(invalid_change(violation));
         }
         self.set_membership(membership);
         effects.members_changed = true;
@@ -358,7 +357,10 @@ impl Replica {
             let proposal_id = ProposalId::from_bytes(&entry.context);
             let unconfirmed_change = self.unconfirmed_change.get_or_insert_default();
             if let Some(proposal_id) = proposal_id {
-                unconfirmed_change.proposals.push((proposal_id, index));
+                unconfirmed_change.proposals.push(AppliedChange {
+                    id: proposal_id,
+                    index,
+                });
             }
             // Only an empty entry appended after this change can confirm it.
             unconfirmed_change.confirmed_by = None;
@@ -386,10 +388,8 @@ impl Replica {
             // change before appending the empty entry.
             None if self.members.is_joint() => {}
             None => {
-                let mut message = Message::default();
-                message.set_msg_type(MessageType::MsgPropose);
-                message.from = self.node.raft.id;
-                message.set_entries(vec![Entry::default()]);
+                let local_id = ReplicaId(self.node.raft.id);
+                let message = proposal_message(local_id, vec![Entry::default()]);
                 // Raft drops proposals during a leadership transfer. In that case, either the next
                 // leader's first entry confirms the change or a later round retries.
                 if self.node.step(message).is_ok() {

@@ -25,6 +25,14 @@ const FORGET_AFTER_TIMEOUTS: usize = 120;
 /// therefore only reported after it has been seen in this many separate ticks.
 const REPORT_AFTER_TICKS: usize = 3;
 
+/// What to do with a message after comparing its sender's log with the local log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// Pass the message to Raft.
+    Accept,
+    Ignore,
+}
+
 /// A leader and its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Leadership {
@@ -151,29 +159,29 @@ impl Replica {
         }
     }
 
-    /// Compares the sender's log with the local log and returns whether to pass the message to
-    /// Raft.
+    /// Compares the sender's log with the local log, and records any mismatch.
     ///
     /// # Errors
     ///
     /// Returns [`FatalError::Diverged`] if a conflicting leader has kept its quorum.
-    pub(super) fn compare_logs(&mut self, message: &Message) -> Result<bool, FatalError> {
+    pub(super) fn compare_logs(&mut self, message: &Message) -> Result<Verdict, FatalError> {
         // A leader from an earlier term can legitimately be missing committed entries, and Raft
         // rejects its messages anyway.
         let log = match message.leader_log {
             Some(log) if message.term >= self.term() => log,
-            _ => return Ok(true),
+            _ => return Ok(Verdict::Accept),
         };
 
         let leadership = Leadership::from_message(message);
-        let Some(mismatch) = self.mismatch(message, log) else {
+        let Some(mismatch) = self.find_mismatch(message, log) else {
             self.divergence.record_accepted(leadership);
             self.local_progress.leader_index = log.last_index;
-            return Ok(true);
+            return Ok(Verdict::Accept);
         };
 
         let reported_before = self.contradicted_by();
-        if self.divergence.record_ignored(leadership, mismatch) {
+        let leader_kept_quorum = self.divergence.record_ignored(leadership, mismatch);
+        if leader_kept_quorum {
             return Err(FatalError::Diverged {
                 id: self.id(),
                 commit: self.commit(),
@@ -191,10 +199,10 @@ impl Replica {
                  entries"
             );
         }
-        Ok(false)
+        Ok(Verdict::Ignore)
     }
 
-    fn mismatch(&self, message: &Message, log: LeaderLog) -> Option<LogMismatch> {
+    fn find_mismatch(&self, message: &Message, log: LeaderLog) -> Option<LogMismatch> {
         let leadership = Leadership::from_message(message);
         let hashes = log.hash.zip(self.log_hashes.at(log.hash_index));
         let has_other_hash =

@@ -32,8 +32,8 @@ impl Replica {
     /// Reports that a peer's process has exited, meaning that nothing is listening at its address.
     pub fn report_process_exited(&mut self, peer: ReplicaId) {
         self.peer_activity.record_send_failure(peer);
-        let is_follower = self.role() == Role::Follower && self.node.raft.leader_id == peer.0;
-        if !is_follower {
+        let is_following_peer = self.role() == Role::Follower && self.node.raft.leader_id == peer.0;
+        if !is_following_peer {
             return;
         }
 

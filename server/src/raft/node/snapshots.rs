@@ -38,12 +38,13 @@ impl Replica {
         let last_bytes = self.snapshot_bytes();
         let has_grown_enough = last_bytes < SMALL_SNAPSHOT_BYTES_MAX
             || self.log_bytes_since_snapshot >= last_bytes / LOG_SIZE_DIVISOR;
-        let is_regular = new_entries >= self.snapshot_count && has_grown_enough;
+        let has_enough_entries = new_entries >= self.snapshot_count && has_grown_enough;
         let is_periodic = self.ticks_to_snapshot == 0;
-        let is_due = (is_regular || is_periodic) && !self.is_sending_snapshot()
-            || self.needs_final_snapshot
+        let is_routine = has_enough_entries || is_periodic;
+        let is_urgent = self.needs_final_snapshot
             || self.log_bytes_since_snapshot >= LOG_BYTES_MAX
             || self.node.store().needs_newer_snapshot();
+        let is_due = is_urgent || (is_routine && !self.is_sending_snapshot());
 
         // A removed replica must not take a snapshot. The snapshot wouldn't list this replica as a
         // member, so `check_membership` would fail on restart, even though peers may still need
@@ -117,8 +118,8 @@ impl Replica {
         message: Message,
         state: State,
     ) -> Result<(), StepError> {
-        self.check_sender(disk_id, &message)?;
-        if self.compare_logs(&message)? {
+        self.admit_sender(disk_id, &message)?;
+        if self.compare_logs(&message)? == Verdict::Accept {
             self.received_snapshot = Some(state);
             self.step_raft(message);
         }

@@ -11,6 +11,7 @@ use super::super::entry::encode_command;
 use super::super::testing::register;
 use super::*;
 use crate::raft::conf_change::LeaderTransferError;
+use crate::raft::ready::ReadIndex;
 use cluster::{Cluster, Disk, TICKS_MAX};
 use trimtab_registry::cluster_version::SUPPORTED;
 use trimtab_registry::command::Command;
@@ -248,7 +249,9 @@ fn lost_snapshot_is_sent_again() {
     cluster.work(1);
     while let Some(message) = cluster.in_flight.pop_front() {
         if message.get_msg_type() == MessageType::MsgSnapshot {
-            cluster.at(1).report_snapshot(ReplicaId(3), false);
+            cluster
+                .at(1)
+                .report_snapshot(ReplicaId(3), SnapshotStatus::Failure);
         } else {
             cluster.deliver(message);
         }
@@ -336,7 +339,11 @@ fn read_on_any_replica_returns_the_commit_index() {
         assert!(cluster.at(id).can_read());
         cluster.at(id).read_index(40 + id);
         cluster.settle();
-        assert_eq!(cluster.members[&id].reads, [(40 + id, commit)]);
+        let read = ReadIndex {
+            read_id: 40 + id,
+            index: commit,
+        };
+        assert_eq!(cluster.members[&id].reads, [read]);
     }
 }
 

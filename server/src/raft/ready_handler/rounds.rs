@@ -6,7 +6,7 @@ use super::super::error::FatalError;
 use super::super::status::Role;
 use super::ReadyHandler;
 use crate::raft::apply_listener::ApplyListener;
-use crate::raft::ready::{Effects, Save};
+use crate::raft::ready::{AppliedChange, Effects, ReadIndex, Save};
 use crate::raft::ready_handler::storage_failure::LogEnd;
 use crate::raft::storage::error::StorageError;
 use crate::raft::storage::store::Round;
@@ -112,7 +112,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             self.on_members_changed();
         }
 
-        for (id, index) in effects.completed_changes {
+        for AppliedChange { id, index } in effects.completed_changes {
             self.proposals.complete_change(id, index);
         }
         let completions = effects
@@ -132,8 +132,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         let term = self.replica.registry().applied().term;
         self.proposals.reject_outdated(term);
 
-        for (read, index) in effects.reads {
-            self.reads.set_index(read, index);
+        for ReadIndex { read_id, index } in effects.reads {
+            self.reads.set_index(read_id, index);
         }
         self.complete_reads();
 
@@ -205,7 +205,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         for message in messages {
             // Snapshot messages are deferred until a background task has read their data from disk.
             match message.snapshot {
-                Some(_) => self.snapshots.send(message),
+                Some(_) => self.snapshots.queue_message(message),
                 None => self.parts.transport.send(message),
             }
         }

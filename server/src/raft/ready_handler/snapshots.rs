@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 
+use raft::SnapshotStatus;
 use raft::eraftpb::Message;
 use trimtab_registry::replica::ReplicaId;
 
@@ -44,7 +45,7 @@ impl Snapshots {
     }
 
     /// Queues a message to be sent once its snapshot data has been read.
-    pub(super) fn send(&mut self, message: Message) {
+    pub(super) fn queue_message(&mut self, message: Message) {
         self.unsent_messages.push_back(message);
     }
 
@@ -89,7 +90,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// Returns a task that snapshots everything applied so far, for use during shutdown.
     pub(in crate::raft) fn final_snapshot_task(&mut self) -> Option<SnapshotTask> {
         while let Some(message) = self.snapshots.unsent_messages.pop_front() {
-            self.replica.report_snapshot(ReplicaId(message.to), false);
+            self.replica
+                .report_snapshot(ReplicaId(message.to), SnapshotStatus::Failure);
         }
 
         self.replica.request_final_snapshot();
@@ -105,7 +107,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 Some(file) => return Some((message, file.clone())),
                 // The snapshot has been superseded. Report a failed transfer so that Raft retries
                 // with the newer one.
-                None => self.replica.report_snapshot(ReplicaId(message.to), false),
+                None => self
+                    .replica
+                    .report_snapshot(ReplicaId(message.to), SnapshotStatus::Failure),
             }
         }
         None

@@ -64,11 +64,11 @@ pub(super) struct DataDir {
 }
 
 impl DataDir {
-    /// Wraps an existing directory.
-    pub(super) fn new(path: &Path, is_read_only: bool) -> Self {
+    /// Wraps an existing directory that will only be read, under a shared lock.
+    pub(super) fn read_only(path: &Path) -> Self {
         Self {
             path: path.to_owned(),
-            is_read_only,
+            is_read_only: true,
             lock: Mutex::default(),
         }
     }
@@ -81,23 +81,27 @@ impl DataDir {
                 File::open(parent)?.sync_all()?;
             }
         }
-        Ok(Self::new(path, false))
+        Ok(Self {
+            path: path.to_owned(),
+            is_read_only: false,
+            lock: Mutex::default(),
+        })
     }
 }
 
 impl Files for DataDir {
     fn lock(&self) -> io::Result<()> {
-        let mut held = self.lock.lock();
+        let mut locked_directory = self.lock.lock();
         // Release the old lock first. Locks belong to file handles, so the old lock would block the
         // new one even though this process holds it.
-        *held = None;
+        *locked_directory = None;
         let directory = File::open(&self.path)?;
         if self.is_read_only {
             directory.try_lock_shared()?
         } else {
             directory.try_lock()?
         }
-        *held = Some(directory);
+        *locked_directory = Some(directory);
 
         for name in self.list()? {
             if !is_segment_or_snapshot(&name) {

@@ -104,13 +104,19 @@ pub(super) enum DamagedRecord {
     Checksum,
 }
 
-/// Returns the payload at `offset` and the next record's offset, or `None` at the end of the log or
-/// a torn record.
+/// A record that passed its checksum.
+pub(super) struct Frame {
+    pub(super) payload: Bytes,
+    /// Where the following record starts.
+    pub(super) next_offset: usize,
+}
+
+/// Returns the record at `offset`, or `None` at the end of the log or a torn record.
 pub(super) fn read(
     segment: u64,
     bytes: &Bytes,
     offset: usize,
-) -> Result<Option<(Bytes, usize)>, DamagedRecord> {
+) -> Result<Option<Frame>, DamagedRecord> {
     let rest = bytes.get(offset..).unwrap_or_default();
     let Some(header) = Header::read(segment, offset, rest) else {
         // An invalid header only marks the end of the log if its sector is unwritten and no valid
@@ -132,7 +138,10 @@ pub(super) fn read(
         return Err(DamagedRecord::Truncated);
     };
     if crc32fast::hash(&record[HEADER_BYTES..]) == header.checksum {
-        return Ok(Some((bytes.slice(payload), end)));
+        return Ok(Some(Frame {
+            payload: bytes.slice(payload),
+            next_offset: end,
+        }));
     }
 
     // Only the last record can be torn, because each record is synced before the next is written.
@@ -167,9 +176,13 @@ mod tests {
 
     fn read_all(bytes: Vec<u8>) -> Result<Vec<Vec<u8>>, DamagedRecord> {
         let (bytes, mut offset, mut found) = (Bytes::from(bytes), 0, Vec::new());
-        while let Some((payload, next)) = read(SEGMENT, &bytes, offset)? {
+        while let Some(Frame {
+            payload,
+            next_offset,
+        }) = read(SEGMENT, &bytes, offset)?
+        {
             found.push(payload.to_vec());
-            offset = next;
+            offset = next_offset;
         }
         Ok(found)
     }

@@ -16,18 +16,18 @@ pub(crate) fn create_file(path: &Path) -> io::Result<File> {
 
 /// Atomically and durably creates or replaces a file, with mode 0600.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    let temp_name = path.with_extension("new");
+    let temp_path = path.with_extension("new");
     // Remove any temporary file left by an interrupted write, since `create_file` won't overwrite
     // it.
-    match fs::remove_file(&temp_name) {
+    match fs::remove_file(&temp_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
 
-    let mut file = create_file(&temp_name)?;
+    let mut file = create_file(&temp_path)?;
     file.write_all(content)?;
     file.sync_all()?;
-    fs::rename(temp_name, path)?;
+    fs::rename(temp_path, path)?;
     path.parent().map_or(Ok(()), sync_directory)
 }
 

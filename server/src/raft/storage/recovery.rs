@@ -27,8 +27,16 @@ pub struct PersistedState {
     pub entries: Vec<Entry>,
 }
 
+/// The contents of a data directory.
+#[derive(Debug)]
+pub struct StoredReplica {
+    pub identity: Identity,
+    /// `None` until the replica has created or joined a cluster.
+    pub state: Option<PersistedState>,
+}
+
 /// Reads a stopped replica's data directory without modifying it.
-pub fn read_stopped(directory: &Path) -> Result<(Identity, Option<PersistedState>), StorageError> {
+pub fn read_stopped(directory: &Path) -> Result<StoredReplica, StorageError> {
     let missing = || StorageError::Missing {
         path: directory.to_owned(),
     };
@@ -36,25 +44,25 @@ pub fn read_stopped(directory: &Path) -> Result<(Identity, Option<PersistedState
         return Err(missing());
     }
 
-    let files: Arc<dyn Files> = Arc::new(DataDir::new(directory, true));
+    let files: Arc<dyn Files> = Arc::new(DataDir::read_only(directory));
     files.lock().map_err(StorageError::io("open", directory))?;
-    let found = load(directory, &files)?;
-    if found.is_none() {
-        check_unused(directory, files.as_ref())?;
+    let stored = load(directory, &files)?;
+    if stored.is_none() {
+        check_no_snapshots(directory, files.as_ref())?;
     }
-    found.ok_or_else(missing)
+    stored.ok_or_else(missing)
 }
 
 /// Returns the names of the log and snapshot files in a directory.
 pub(crate) fn files_in(directory: &Path) -> io::Result<Vec<String>> {
-    let mut names = DataDir::new(directory, true).list()?;
+    let mut names = DataDir::read_only(directory).list()?;
     names.retain(|name| is_segment_or_snapshot(name));
     Ok(names)
 }
 
 /// Returns whether the directory contains any log segments.
 pub fn has_log(directory: &Path) -> bool {
-    let names = DataDir::new(directory, true).list().unwrap_or_default();
+    let names = DataDir::read_only(directory).list().unwrap_or_default();
     names.iter().any(|name| segment_number(name).is_some())
 }
 
@@ -64,12 +72,12 @@ pub fn check_complete(directory: &Path) -> Result<(), StorageError> {
     if has_log(directory) {
         Ok(())
     } else {
-        check_unused(directory, &DataDir::new(directory, true))
+        check_no_snapshots(directory, &DataDir::read_only(directory))
     }
 }
 
 /// Like [`check_complete`], for a directory already known to have no log.
-pub(super) fn check_unused(path: &Path, files: &dyn Files) -> Result<(), StorageError> {
+pub(super) fn check_no_snapshots(path: &Path, files: &dyn Files) -> Result<(), StorageError> {
     let names = files.list().map_err(StorageError::io("read", path))?;
     // A snapshot file proves that the directory should have a log. A temporary segment doesn't,
     // because an interrupted first startup can leave one behind.
@@ -87,19 +95,22 @@ pub(super) fn check_unused(path: &Path, files: &dyn Files) -> Result<(), Storage
 pub(super) fn load(
     path: &Path,
     files: &Arc<dyn Files>,
-) -> Result<Option<(Identity, Option<PersistedState>)>, StorageError> {
+) -> Result<Option<StoredReplica>, StorageError> {
     let Some(log) = Log::read(path, files.as_ref())? else {
         return Ok(None);
     };
     let Some(file) = &log.header.snapshot else {
-        return Ok(Some((log.header.identity, None)));
+        return Ok(Some(StoredReplica {
+            identity: log.header.identity,
+            state: None,
+        }));
     };
 
     let snapshots = SnapshotFiles {
         path: path.to_owned(),
         files: Arc::clone(files),
     };
-    let saved = PersistedState {
+    let state = PersistedState {
         hard_state: log.header.hard_state,
         snapshot: Snapshot {
             data: snapshots.read(file)?,
@@ -109,8 +120,11 @@ pub(super) fn load(
         entries: log.entries,
     };
 
-    match find_inconsistency(&saved) {
-        None => Ok(Some((log.header.identity, Some(saved)))),
+    match find_inconsistency(&state) {
+        None => Ok(Some(StoredReplica {
+            identity: log.header.identity,
+            state: Some(state),
+        })),
         Some(reason) => Err(StorageError::damaged(path, reason)),
     }
 }
@@ -279,8 +293,9 @@ fn read_segment(
     };
 
     let first = framing::read(number, &segment, 0).map_err(|reason| damaged_at(0, &reason))?;
-    let (payload, mut end) = first.ok_or_else(|| damaged_at(0, &"missing segment header"))?;
-    let header = SegmentHeader::decode(payload).map_err(|error| damaged_at(0, &error))?;
+    let header_frame = first.ok_or_else(|| damaged_at(0, &"missing segment header"))?;
+    let header =
+        SegmentHeader::decode(header_frame.payload).map_err(|error| damaged_at(0, &error))?;
     if header.format != FORMAT {
         return Err(StorageError::Format {
             path,
@@ -299,12 +314,13 @@ fn read_segment(
 
     let mut batches = Vec::new();
     let mut last_record = 0;
-    while let Some((payload, next)) =
+    let mut end = header_frame.next_offset;
+    while let Some(frame) =
         framing::read(number, &segment, end).map_err(|reason| damaged_at(end, &reason))?
     {
-        batches.push(Batch::decode(payload).map_err(|error| damaged_at(end, &error))?);
+        batches.push(Batch::decode(frame.payload).map_err(|error| damaged_at(end, &error))?);
         last_record = end;
-        end = next;
+        end = frame.next_offset;
     }
 
     let tail = Tail {
@@ -324,19 +340,19 @@ fn read_segment(
 
 /// Checks that the snapshot, entries and commit index agree, and describes the problem if they
 /// don't. Raft would panic on such a state, even if each record is valid on its own.
-fn find_inconsistency(saved: &PersistedState) -> Option<String> {
-    let metadata = saved.snapshot.metadata.clone().unwrap_or_default();
-    let base = saved.base;
-    let commit = saved.hard_state.commit;
-    let last = saved.entries.last().map_or(base.index, |entry| entry.index);
-    let at_snapshot = saved
+fn find_inconsistency(state: &PersistedState) -> Option<String> {
+    let metadata = state.snapshot.metadata.clone().unwrap_or_default();
+    let base = state.base;
+    let commit = state.hard_state.commit;
+    let last = state.entries.last().map_or(base.index, |entry| entry.index);
+    let at_snapshot = state
         .entries
         .iter()
         .find(|entry| entry.index == metadata.index);
     // If the snapshot's last entry isn't in `entries`, it must be the last compacted entry
     // (`base`).
     let term = at_snapshot.map_or(base.term, |entry| entry.term);
-    let expected = base.index + saved.entries.len() as u64;
+    let expected = base.index + state.entries.len() as u64;
 
     if last != expected {
         Some(format!("the log ends at entry {last}, not {expected}"))

@@ -11,7 +11,7 @@ use prost::Message as _;
 use raft::eraftpb::{Entry, Snapshot};
 
 use super::files::{DataDir, Files, segment_name, segment_number};
-use super::framing;
+use super::framing::{self, Frame};
 use super::records::{Batch, Identity, LogPosition, SegmentHeader};
 use super::recovery::PersistedState;
 use super::snapshot_files::SnapshotFiles;
@@ -38,7 +38,7 @@ enum Record {
 /// Returns `None` if the snapshot can't be read. The newest segment's header identifies the
 /// snapshot, so that header must be readable too.
 pub fn salvage(directory: &Path) -> Option<SalvagedLog> {
-    let files: Arc<dyn Files> = Arc::new(DataDir::new(directory, true));
+    let files: Arc<dyn Files> = Arc::new(DataDir::read_only(directory));
     files.lock().ok()?;
     let names = files.list().ok()?;
     let numbers = || names.iter().filter_map(|name| segment_number(name));
@@ -48,15 +48,17 @@ pub fn salvage(directory: &Path) -> Option<SalvagedLog> {
     // gap. `take` bounds the work if a stray file has a much lower number.
     let older = (numbers().min()?..newest).rev().take(names.len());
 
-    let mut segments = vec![read_records(files.as_ref(), newest)];
-    let Some(Record::SegmentHeader(header)) = segments[0].first() else {
+    let mut newest_records = read_records(files.as_ref(), newest);
+    let Some(Record::SegmentHeader(header)) = newest_records.first() else {
         return None;
     };
     let header = SegmentHeader::clone(header);
     // An end record in the newest file shows that a later segment is missing.
-    if matches!(segments[0].last(), Some(Record::Batch(last)) if last.is_end) {
-        segments[0].push(Record::Damage);
+    if matches!(newest_records.last(), Some(Record::Batch(last)) if last.is_end) {
+        newest_records.push(Record::Damage);
     }
+
+    let mut segments = vec![newest_records];
     segments.extend(older.map(|number| read_records(files.as_ref(), number)));
 
     let file = header.snapshot?;
@@ -163,14 +165,17 @@ fn read_records(files: &dyn Files, number: u64) -> Vec<Record> {
     let mut next = Some(0);
     while let Some(offset) = next {
         next = match framing::read(number, &segment, offset) {
-            Ok(Some((payload, end))) => {
+            Ok(Some(Frame {
+                payload,
+                next_offset,
+            })) => {
                 let record = match offset {
                     0 => SegmentHeader::decode(payload)
                         .map(|header| Record::SegmentHeader(Box::new(header))),
                     _ => Batch::decode(payload).map(Record::Batch),
                 };
                 records.push(record.unwrap_or(Record::Damage));
-                Some(end)
+                Some(next_offset)
             }
             Ok(None) => None,
             Err(_) => {

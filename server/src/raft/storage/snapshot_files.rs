@@ -61,8 +61,8 @@ impl SnapshotFiles {
     }
 
     fn write_file(&self, name: &str, parts: impl Iterator<Item: AsRef<[u8]>>) -> io::Result<()> {
-        let new = temp_name(name);
-        let mut file = self.files.create(&new)?;
+        let temporary = temp_name(name);
+        let mut file = self.files.create(&temporary)?;
 
         let mut offset = 0;
         let mut buffer = Vec::with_capacity(WRITE_BUFFER_BYTES);
@@ -81,7 +81,7 @@ impl SnapshotFiles {
         file.write_at(offset, &buffer)?;
         file.sync()?;
 
-        self.files.rename(&new, name)?;
+        self.files.rename(&temporary, name)?;
         self.files.sync()
     }
 

@@ -14,7 +14,7 @@ use super::files::{
     snapshot_index, snapshot_name, temp_name,
 };
 use super::framing::{self, SECTOR_BYTES, UNUSED};
-use super::recovery::{self, Log, PersistedState, Segment, check_unused};
+use super::recovery::{self, Log, PersistedState, Segment, check_no_snapshots};
 use super::snapshot_files::SnapshotFiles;
 use super::sync_times::SyncTimes;
 use crate::raft::storage::records::{Batch, Identity, LogPosition, SegmentHeader, SnapshotFile};
@@ -96,7 +96,7 @@ impl Storage {
             }
             Some(log) => storage.resume(log)?,
             None => {
-                check_unused(path, storage.files.as_ref())?;
+                check_no_snapshots(path, storage.files.as_ref())?;
                 storage.start_segment(None)?;
             }
         }
@@ -174,8 +174,8 @@ impl Storage {
     ///
     /// Returns an error if any data is unreadable, damaged or inconsistent.
     pub fn load(&self) -> Result<Option<PersistedState>, StorageError> {
-        let found = recovery::load(&self.path, &self.files)?;
-        Ok(found.and_then(|(_, saved)| saved))
+        let stored = recovery::load(&self.path, &self.files)?;
+        Ok(stored.and_then(|stored| stored.state))
     }
 
     /// Returns write and sync latencies for the write-ahead log.
@@ -196,16 +196,16 @@ impl Storage {
         self.active = None;
 
         let open_error = || StorageError::io("open", &self.path);
-        let read = self
+        let log_result = self
             .files
             .lock()
             .map_err(open_error())
             .and_then(|()| Log::read(&self.path, self.files.as_ref()));
-        let Ok(Some(log)) = read else {
+        let Ok(Some(log)) = log_result else {
             // A missing file may just mean that the disk isn't mounted yet. Call `check_files`
             // first, because it reports missing files with a retryable error.
             self.check_files()?;
-            read?;
+            log_result?;
             return Err(open_error()(io::Error::other("no log found")));
         };
 
@@ -455,11 +455,11 @@ impl Storage {
 
         // Sync before renaming, so that a crash never leaves a partial segment.
         let name = segment_name(number);
-        let new = temp_name(&name);
-        let mut file = self.files.create(&new)?;
+        let temporary = temp_name(&name);
+        let mut file = self.files.create(&temporary)?;
         file.write_at(0, &content)?;
         file.sync()?;
-        self.files.rename(&new, &name)?;
+        self.files.rename(&temporary, &name)?;
         self.files.sync()?;
 
         if let Some(mut previous) = previous {

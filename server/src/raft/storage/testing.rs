@@ -3,7 +3,7 @@
 
 #![allow(dead_code, reason = "unit tests and the simulation each use a subset")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -43,7 +43,13 @@ struct Image {
 struct Content {
     cached: Vec<u8>,
     synced: Vec<u8>,
-    unsynced: Vec<(usize, Vec<u8>)>,
+    unsynced: Vec<UnsyncedWrite>,
+}
+
+#[derive(Debug)]
+struct UnsyncedWrite {
+    offset: usize,
+    data: Vec<u8>,
 }
 
 #[derive(Debug)]
@@ -81,21 +87,28 @@ impl Disk {
         let image = &mut *self.image();
         image.process += 1;
         image.fails_after = None;
+
         for change in std::mem::take(&mut image.changes) {
             if is_kept() {
                 change.apply(&mut image.synced_names);
             }
         }
+
         for content in image.contents.values_mut() {
-            for (offset, data) in std::mem::take(&mut content.unsynced) {
+            for UnsyncedWrite { offset, data } in std::mem::take(&mut content.unsynced) {
                 for (number, sector) in data.chunks(SECTOR_BYTES).enumerate() {
                     if is_kept() {
-                        put(&mut content.synced, offset + number * SECTOR_BYTES, sector);
+                        write_extending(
+                            &mut content.synced,
+                            offset + number * SECTOR_BYTES,
+                            sector,
+                        );
                     }
                 }
             }
             content.cached = content.synced.clone();
         }
+
         image.names = image.synced_names.clone();
         image.drop_unlinked();
     }
@@ -184,10 +197,9 @@ impl Image {
     }
 
     fn drop_unlinked(&mut self) {
-        let (names, synced) = (&self.names, &self.synced_names);
-        let mut named = names.values().chain(synced.values());
-        let named: std::collections::BTreeSet<u64> = named.by_ref().copied().collect();
-        self.contents.retain(|id, _| named.contains(id));
+        let ids = self.names.values().chain(self.synced_names.values());
+        let linked_ids: BTreeSet<u64> = ids.copied().collect();
+        self.contents.retain(|id, _| linked_ids.contains(id));
     }
 }
 
@@ -211,7 +223,7 @@ impl MountedDisk {
         let mut image = self.image()?;
         match image.fails_after {
             Some(0) => image.is_failing = true,
-            Some(left) => image.fails_after = Some(left - 1),
+            Some(operations) => image.fails_after = Some(operations - 1),
             None => {}
         }
         if image.is_failing {
@@ -222,11 +234,11 @@ impl MountedDisk {
     }
 
     fn file(&self, id: u64) -> Box<dyn WriteAt> {
-        let attached = Self {
+        let mount = Self {
             disk: self.disk.clone(),
             process: self.process,
         };
-        Box::new(OpenFile { attached, id })
+        Box::new(OpenFile { mount, id })
     }
 }
 
@@ -286,34 +298,38 @@ impl Files for MountedDisk {
 
 #[derive(Debug)]
 struct OpenFile {
-    attached: MountedDisk,
+    mount: MountedDisk,
     id: u64,
 }
 
 impl WriteAt for OpenFile {
     fn write_at(&mut self, offset: usize, bytes: &[u8]) -> io::Result<()> {
-        let image = &mut *self.attached.writable()?;
+        let image = &mut *self.mount.writable()?;
         let used = image.used_bytes();
         let Some(content) = image.contents.get_mut(&self.id) else {
             return Ok(());
         };
+
         let grows_by = (offset + bytes.len()).saturating_sub(content.cached.len());
         if grows_by > 0 && image.bytes_max.is_some_and(|max| used + grows_by > max) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        put(&mut content.cached, offset, bytes);
-        content.unsynced.push((offset, bytes.to_vec()));
+        write_extending(&mut content.cached, offset, bytes);
+        content.unsynced.push(UnsyncedWrite {
+            offset,
+            data: bytes.to_vec(),
+        });
         Ok(())
     }
 
     fn sync(&mut self) -> io::Result<()> {
         let id = self.id;
-        let mut image = match self.attached.writable() {
+        let mut image = match self.mount.writable() {
             Ok(image) => image,
             Err(error) => {
                 // As on Linux, data from a failed sync stays readable in the page cache but is
                 // never written by a later sync.
-                if let Ok(mut image) = self.attached.image()
+                if let Ok(mut image) = self.mount.image()
                     && !image.is_losing_power
                     && let Some(content) = image.contents.get_mut(&id)
                 {
@@ -322,17 +338,18 @@ impl WriteAt for OpenFile {
                 return Err(error);
             }
         };
+
         image.syncs += 1;
         if let Some(content) = image.contents.get_mut(&id) {
-            for (offset, data) in std::mem::take(&mut content.unsynced) {
-                put(&mut content.synced, offset, &data);
+            for UnsyncedWrite { offset, data } in std::mem::take(&mut content.unsynced) {
+                write_extending(&mut content.synced, offset, &data);
             }
         }
         Ok(())
     }
 }
 
-fn put(bytes: &mut Vec<u8>, offset: usize, data: &[u8]) {
+fn write_extending(bytes: &mut Vec<u8>, offset: usize, data: &[u8]) {
     let end = offset + data.len();
     if bytes.len() < end {
         bytes.resize(end, 0);

@@ -108,8 +108,11 @@ fn killed_replica_has_all_saved_entries_after_a_restart() {
         std::fs::copy(file.path(), copy.path().join(file.file_name())).expect("copies");
     }
     drop(running);
-    let (identity, saved) = read_stopped(copy.path()).expect("reads");
-    assert_eq!((identity.cluster_id, saved), (7, Some(expected())));
+    let stored = read_stopped(copy.path()).expect("reads");
+    assert_eq!(
+        (stored.identity.cluster_id, stored.state),
+        (7, Some(expected()))
+    );
     let mut storage = Storage::open(copy.path(), IDENTITY).expect("opens");
     assert_eq!(loaded(&storage), expected());
     append(&mut storage, &entries(10..=10, 3), hard_state(3, 9)).expect("appends");

@@ -15,7 +15,7 @@ use trimtab_registry::revision::Revision;
 use super::super::entry::COMMAND_BYTES_MAX;
 use super::super::error::ProposeError;
 use super::super::handle::Handle;
-use super::super::membership::Member;
+use super::super::membership::Contact;
 use super::super::start::{bootstrap, start};
 use super::super::status::Role;
 use super::super::testing::register;
@@ -48,7 +48,7 @@ fn start_on(storage: Storage, snapshot_count: u64) -> (Handle, Recorder) {
 fn start_with(mut storage: Storage, config: ReplicaConfig) -> (Handle, Recorder) {
     if storage.identity().cluster_id == 0 {
         let identity = storage.identity();
-        let initial_member = Member {
+        let initial_member = Contact {
             address: ADDRESS.to_owned(),
             disk_id: identity.disk_id,
         };
@@ -58,7 +58,7 @@ fn start_with(mut storage: Storage, config: ReplicaConfig) -> (Handle, Recorder)
     let local_replica = LocalReplica {
         id: ReplicaId(1),
         cluster_id: storage.identity().cluster_id,
-        contact: Member {
+        contact: Contact {
             address: ADDRESS.to_owned(),
             disk_id: 11,
         },

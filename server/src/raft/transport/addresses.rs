@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use trimtab_registry::replica::ReplicaId;
 
-use super::{Member, Peer};
+use super::{Contact, Peer};
 
 /// Peer addresses by origin. An address announced by the peer takes precedence over the local
 /// configuration, which takes precedence over the log.
@@ -15,7 +15,7 @@ pub(super) struct AddressBook {
     /// Senders that aren't known members, tracked so that this replica can reply to them.
     pub(super) non_members: BTreeMap<ReplicaId, Peer>,
     /// Addresses announced by members that have moved.
-    pub(super) announced: BTreeMap<ReplicaId, Member>,
+    pub(super) announced: BTreeMap<ReplicaId, Contact>,
     /// Addresses from the local configuration.
     pub(super) configured: BTreeMap<ReplicaId, String>,
 }
@@ -47,7 +47,7 @@ impl AddressBook {
     pub(super) fn classify_update(
         &self,
         id: ReplicaId,
-        contact: &Member,
+        contact: &Contact,
         reply_to: ReplyTo,
     ) -> AddressUpdate {
         let non_member = self.non_members.get(&id);

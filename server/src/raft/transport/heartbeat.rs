@@ -33,7 +33,7 @@ pub type PeerTable = BTreeMap<ReplicaId, PeerState>;
 /// A member's state, as learned from heartbeats.
 #[derive(Clone, Debug)]
 pub struct PeerState {
-    pub reach: Reachability,
+    pub reachability: Reachability,
     /// When the last successful heartbeat was sent. Until a heartbeat succeeds, this is the time at
     /// which the member was added to the table.
     pub last_response_at: Instant,
@@ -57,7 +57,7 @@ pub enum Reachability {
 impl PeerState {
     fn unknown(now: Instant) -> PeerState {
         PeerState {
-            reach: Reachability::Unresponsive,
+            reachability: Reachability::Unresponsive,
             last_response_at: now,
             last: Arc::default(),
             failure: None,
@@ -66,7 +66,7 @@ impl PeerState {
 
     /// Returns whether the last heartbeat succeeded and the next response isn't overdue.
     pub fn is_responsive(&self) -> bool {
-        self.reach == Reachability::Responsive
+        self.reachability == Reachability::Responsive
             && self.last_response_at.elapsed() < OVERDUE_AFTER_INTERVALS * HEARTBEAT_INTERVAL
     }
 
@@ -80,7 +80,7 @@ impl PeerState {
             response.counts = std::mem::take(&mut last.counts);
         }
         *last = response;
-        self.reach = Reachability::Responsive;
+        self.reachability = Reachability::Responsive;
         self.last_response_at = sent_at;
     }
 }
@@ -102,19 +102,19 @@ impl Peers {
         let mut ticks = ticks(HEARTBEAT_INTERVAL);
         let mut in_flight = FuturesUnordered::new();
         // Members that already have a heartbeat in flight.
-        let mut busy = BTreeSet::new();
+        let mut awaiting_response = BTreeSet::new();
 
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = self.inner.refresh.notified() => {}
                 Some(id) = in_flight.next() => {
-                    busy.remove(&id);
+                    awaiting_response.remove(&id);
                     continue;
                 }
             }
 
-            let members = self.read().members.clone();
+            let members = self.address_book().members.clone();
             self.inner.table.send_if_modified(|table| {
                 let before = table.len();
                 table.retain(|id, _| members.contains_key(id));
@@ -122,8 +122,8 @@ impl Peers {
             });
 
             for peer in members.into_values() {
-                if busy.insert(peer.id) {
-                    in_flight.push(self.exchange(peer));
+                if awaiting_response.insert(peer.id) {
+                    in_flight.push(self.poll_peer(peer));
                 }
             }
         }
@@ -131,33 +131,33 @@ impl Peers {
 
     /// Tells the other members why this replica is stopping.
     pub async fn report_failure(&self, failure: Failure) {
-        let members = self.read().members.clone();
+        let members = self.address_book().members.clone();
         join_all(
             members
                 .values()
-                .map(|peer| self.heartbeat(peer, Some(&failure))),
+                .map(|peer| self.send_heartbeat(peer, Some(&failure))),
         )
         .await;
     }
 
     /// Records a failure that another member sent with [`Peers::report_failure`].
     pub fn record_failure(&self, id: ReplicaId, failure: Failure) {
-        self.update(id, Instant::now(), |state| state.failure = Some(failure));
+        self.update_state(id, Instant::now(), |state| state.failure = Some(failure));
     }
 
     /// Sends one heartbeat, records the result and returns the member's ID.
-    async fn exchange(&self, peer: Peer) -> ReplicaId {
+    async fn poll_peer(&self, peer: Peer) -> ReplicaId {
         let sent_at = Instant::now();
         let exchange = async {
-            let response = self.heartbeat(&peer, None).await;
+            let response = self.send_heartbeat(&peer, None).await;
             peer.is_unresponsive
                 .store(response.is_err(), Ordering::Relaxed);
             let has_exited = matches!(response, Err(PeerError::NotSent { .. }))
                 && probe::has_process_exited(&peer.contact.address).await;
-            self.update(peer.id, sent_at, |state| match response {
+            self.update_state(peer.id, sent_at, |state| match response {
                 Ok(response) => state.record_response(sent_at, response),
-                Err(_) if has_exited => state.reach = Reachability::Exited,
-                Err(_) => state.reach = Reachability::Unresponsive,
+                Err(_) if has_exited => state.reachability = Reachability::Exited,
+                Err(_) => state.reachability = Reachability::Unresponsive,
             });
         };
 
@@ -165,7 +165,7 @@ impl Peers {
         peer.id
     }
 
-    async fn heartbeat(
+    async fn send_heartbeat(
         &self,
         peer: &Peer,
         failure: Option<&Failure>,
@@ -195,7 +195,7 @@ impl Peers {
         error::with_timeout(QUERY_TIMEOUT, peer.id, &peer.contact.address, call).await
     }
 
-    fn update(&self, id: ReplicaId, now: Instant, change: impl FnOnce(&mut PeerState)) {
+    fn update_state(&self, id: ReplicaId, now: Instant, change: impl FnOnce(&mut PeerState)) {
         self.inner.table.send_modify(|table| {
             change(table.entry(id).or_insert_with(|| PeerState::unknown(now)))
         });

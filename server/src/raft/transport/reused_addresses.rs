@@ -26,7 +26,7 @@ impl Peers {
         let identify_via = |client| identify(client, id, address, local.id, local.contact.disk_id);
         let responses =
             join_all([peer.raft.clone(), peer.unary_client.clone()].map(identify_via)).await;
-        let Some(other) = responses
+        let Some(wrong_replica) = responses
             .into_iter()
             .flatten()
             .find(|response| response.replica_id != id.0)
@@ -34,15 +34,14 @@ impl Peers {
             return;
         };
 
-        let found = other.replica_id;
         tracing::warn!(
             peer = id.0,
             address,
-            found,
+            found = wrong_replica.replica_id,
             "connected to the wrong replica; reconnecting"
         );
 
-        let mut address_book = self.write();
+        let mut address_book = self.address_book_mut();
         if let Some(member) = address_book.members.get_mut(&id)
             && member.is_same(peer)
             && let Some(reopened) = self.inner.open(id, peer.contact.clone())

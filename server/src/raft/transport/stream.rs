@@ -18,7 +18,7 @@ use trimtab_proto::internal::v1::RaftRequest;
 use trimtab_registry::replica::ReplicaId;
 
 use super::error::{PeerError, classify};
-use super::{LocalReplica, Member, Peer, Peers, Report, snapshot_sender};
+use super::{Contact, LocalReplica, Peer, Peers, QueueFull, Report, snapshot_sender};
 use crate::raft::transport::probe::has_process_exited;
 
 /// Maximum number of messages queued per peer, several times Raft's in-flight limit. A longer queue
@@ -54,8 +54,8 @@ const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// spawn one task on the runtime that wakes the rest.
 const INLINE_WAKEUPS_MAX: usize = 1;
 
-/// A callback for delivery reports, which returns whether the report was accepted.
-pub(super) type ReportFn = Arc<dyn Fn(Report) -> bool + Send + Sync>;
+/// A callback for delivery reports. See [`Peers::open_streams`].
+pub(super) type ReportFn = Arc<dyn Fn(Report) -> Result<(), QueueFull> + Send + Sync>;
 
 /// The outbound streams to all peers. When dropped, each stream flushes its remaining messages and
 /// closes.
@@ -86,7 +86,7 @@ impl PeerStreams {
     }
 
     /// Replaces the member list and closes streams to removed members.
-    pub fn set_members(&mut self, members: impl Iterator<Item = (ReplicaId, Member)>) {
+    pub fn set_members(&mut self, members: impl Iterator<Item = (ReplicaId, Contact)>) {
         self.peers.set_members(members);
         self.close_outdated();
     }
@@ -122,7 +122,7 @@ impl PeerStreams {
             if stream.messages.is_closed() {
                 self.streams.remove(&id);
             }
-            (self.report_fn)(Report::Unreachable(id));
+            let _ = (self.report_fn)(Report::Unreachable(id));
         }
     }
 
@@ -193,7 +193,7 @@ fn send_snapshot(peers: &Peers, stream: &PeerStream, report_fn: &ReportFn, messa
             peer: peer.id,
             arrived,
         };
-        while !report_fn(report) {
+        while report_fn(report).is_err() {
             tokio::time::sleep(REPORT_RETRY_INTERVAL).await;
         }
     });
@@ -225,7 +225,7 @@ async fn maintain_stream(
 
         // In-flight messages may have been lost. The report makes Raft probe the peer before
         // sending more entries.
-        report_fn(Report::Unreachable(peer.id));
+        let _ = report_fn(Report::Unreachable(peer.id));
         let error = match result {
             Err(error) => error,
             // The peer requested a reconnect, which isn't an outage.
@@ -262,7 +262,7 @@ async fn maintain_stream(
 /// Probes a peer after a lost connection and reports if its process has exited.
 async fn report_if_exited(peer: Peer, report_fn: ReportFn) {
     if has_process_exited(&peer.contact.address).await {
-        report_fn(Report::ProcessExited(peer.id));
+        let _ = report_fn(Report::ProcessExited(peer.id));
     }
 }
 

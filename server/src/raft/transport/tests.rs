@@ -6,9 +6,9 @@ use trimtab_proto::internal::v1::ReplicaStatusRequest;
 use super::*;
 use crate::raft::testing::random_loopback;
 
-fn contact(address: &str, disk_id: u64) -> Member {
+fn contact(address: &str, disk_id: u64) -> Contact {
     let address = address.to_owned();
-    Member { address, disk_id }
+    Contact { address, disk_id }
 }
 
 fn local_replica() -> LocalReplica {
@@ -117,11 +117,16 @@ async fn non_member_sender_gets_replies_but_is_not_listed() {
             ReplyTo::KnownDisk,
         );
     }
-    assert_eq!(peers.read().non_members.len(), NON_MEMBERS_MAX);
+    assert_eq!(peers.address_book().non_members.len(), NON_MEMBERS_MAX);
     let members = [(ReplicaId(199), contact("127.0.0.1:4", 199))];
     peers.set_members(members.into_iter());
     assert_eq!(peers.ids(), [ReplicaId(199)]);
-    assert!(!peers.read().non_members.contains_key(&ReplicaId(199)));
+    assert!(
+        !peers
+            .address_book()
+            .non_members
+            .contains_key(&ReplicaId(199))
+    );
 }
 
 #[tokio::test]
@@ -142,5 +147,5 @@ async fn leader_with_an_unknown_disk_gets_replies() {
     peers.learn_address(ReplicaId(2), new_contact.clone(), ReplyTo::AnyDisk);
     peers.set_members([(ReplicaId(2), new_contact.clone())].into_iter());
     assert_eq!(recipient(&peers), Some(new_contact));
-    assert!(peers.read().non_members.is_empty());
+    assert!(peers.address_book().non_members.is_empty());
 }

@@ -42,7 +42,9 @@ pub(super) enum Outcome {
 }
 
 /// A running check process, which is terminated on drop.
-struct Shell(Child);
+struct Shell {
+    child: Child,
+}
 
 pub(super) async fn run(command: String, rollout: Rollout) -> CheckResult {
     let plan = rollout.plan();
@@ -61,7 +63,7 @@ pub(super) async fn run(command: String, rollout: Rollout) -> CheckResult {
 
     let outcome = match timeout(limit, attempts).await {
         Ok(Ok(status)) if status.success() => Outcome::Passed,
-        Ok(Ok(status)) if EXIT_NOT_STARTED.map(Some).contains(&status.code()) => {
+        Ok(Ok(status)) if is_start_failure(status) => {
             Outcome::Unknown(format!("could not be started: {status}"))
         }
         Ok(Ok(status)) => Outcome::Failed(status),
@@ -74,13 +76,20 @@ pub(super) async fn run(command: String, rollout: Rollout) -> CheckResult {
     }
 }
 
+fn is_start_failure(status: ExitStatus) -> bool {
+    status
+        .code()
+        .is_some_and(|code| EXIT_NOT_STARTED.contains(&code))
+}
+
 async fn run_once(
     command: &str,
     rollout: &Rollout,
     output: &mut Vec<u8>,
 ) -> io::Result<ExitStatus> {
-    let mut shell = Shell(shell_command(command, rollout).spawn()?);
-    let mut pipe = shell.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+    let child = shell_command(command, rollout).spawn()?;
+    let mut shell = Shell { child };
+    let mut pipe = shell.child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
 
     let copy = async {
         let mut buffer = [0; 4_096];
@@ -93,7 +102,7 @@ async fn run_once(
         }
     };
     let exited = async {
-        let _ = shell.0.wait().await;
+        let _ = shell.child.wait().await;
         sleep(OUTPUT_DRAIN_TIMEOUT).await;
     };
 
@@ -101,7 +110,7 @@ async fn run_once(
         () = copy => {}
         () = exited => {}
     }
-    shell.0.wait().await
+    shell.child.wait().await
 }
 
 /// Returns the `TRIMTAB_ROLLOUT_*` environment variables for the current step.
@@ -163,7 +172,7 @@ impl Drop for Shell {
         use rustix::process::{Pid, Signal, kill_process_group};
 
         // `id` returns `None` once the shell has been reaped, in which case no signal is sent.
-        let id = self.0.id().and_then(|id| i32::try_from(id).ok());
+        let id = self.child.id().and_then(|id| i32::try_from(id).ok());
         if let Some(group) = id.and_then(Pid::from_raw) {
             // An error means that every process in the group has already exited.
             let _ = kill_process_group(group, Signal::TERM);

@@ -65,7 +65,8 @@ pub(super) fn render(rollout: &Rollout, target: &RolloutTarget, detail: Detail) 
     let mut headings = [target.canary.clone(), target.controls.join("+")];
     let fits = |name: &String| name.chars().count() <= HEADING_CHARS_MAX;
     if rollout.targets.len() > 1 || !headings.iter().all(fits) {
-        let legend = format!("canary {}, control {}", headings[0], headings[1]);
+        let [canary, control] = &headings;
+        let legend = format!("canary {canary}, control {control}");
         text += &wrapped(&format!("{}:", target.service), PLAIN, &legend);
         headings = ["CANARY".to_owned(), "CONTROL".to_owned()];
     }
@@ -104,11 +105,17 @@ fn render_table(signals: &[&SignalResult], step: &str, headings: &[String; 2]) -
         let (verdict, style) = verdict_label(signal);
         let mut metrics = signal.metrics.iter().map(metric_cells);
 
-        let mut first = vec![signal.name.as_str().into(), Cell::styled(verdict, style)];
-        first.extend(metrics.next().into_iter().flatten());
-        table.row_from_vec(first);
-        for metric in metrics {
-            table.row_from_vec(["".into(), "".into()].into_iter().chain(metric).collect());
+        // Only a signal's first row shows its name and verdict.
+        let mut first_row = vec![signal.name.as_str().into(), Cell::styled(verdict, style)];
+        if let Some(cells) = metrics.next() {
+            first_row.extend(cells);
+        }
+        table.row_from_vec(first_row);
+
+        for cells in metrics {
+            let mut row = vec![Cell::from(""), Cell::from("")];
+            row.extend(cells);
+            table.row_from_vec(row);
         }
     }
     table.fit(2, 14);
@@ -133,7 +140,10 @@ fn render_explanations(signals: &[&SignalResult], headline: &str) -> String {
 
     paragraphs
         .iter()
-        .map(|(names, first)| wrapped(&format!("{names}:"), verdict_label(first).1, &first.message))
+        .map(|(names, signal)| {
+            let (_, style) = verdict_label(signal);
+            wrapped(&format!("{names}:"), style, &signal.message)
+        })
         .collect()
 }
 

@@ -40,14 +40,14 @@ impl<C: Connection> EndpointSet<C> {
                 endpoints.push(Arc::clone(&candidate.target));
             }
 
-            let only = CandidateGroup {
+            let target_group = CandidateGroup {
                 name: Arc::clone(&group.name),
                 state: group.state,
                 weight: BUCKETS.into(),
                 candidates,
             };
             let state = self.rule_states.entry(Arc::clone(&group.name));
-            let picker = Picker::new(vec![only], config, state.or_default(), rng);
+            let picker = Picker::new(vec![target_group], config, state.or_default(), rng);
 
             let source = PickerSource {
                 view: Arc::clone(view),

@@ -36,11 +36,11 @@ impl WatchProtocol {
             return;
         }
 
-        let includes_unchanged = !self.has_reported;
+        let includes_idle = !self.has_reported;
         self.has_reported = true;
 
         let services = subscriptions.services().map(WatchedService::loads);
-        let reports = take_reports(services, now, includes_unchanged).into_iter();
+        let reports = take_reports(services, now, includes_idle).into_iter();
         self.outbox.extend(reports.map(Request::LoadReports));
     }
 }
@@ -53,8 +53,8 @@ pub fn final_report(
     services: &[Arc<Loads>],
     now: Instant,
 ) -> Vec<wire::WatchRequest> {
-    let includes_unchanged = false;
-    let mut reports = take_reports(services.iter(), now, includes_unchanged);
+    let includes_idle = false;
+    let mut reports = take_reports(services.iter(), now, includes_idle);
     if reports.is_empty() {
         return Vec::new();
     }
@@ -89,13 +89,13 @@ pub fn final_report(
 fn take_reports<'a>(
     services: impl Iterator<Item = &'a Arc<Loads>>,
     now: Instant,
-    includes_unchanged: bool,
+    includes_idle: bool,
 ) -> Vec<wire::LoadReports> {
     let mut loads = Vec::new();
     let mut instance_errors = Vec::new();
     for service_loads in services {
         let service = service_loads.service();
-        for report in service_loads.report(now, includes_unchanged) {
+        for report in service_loads.report(now, includes_idle) {
             let instances = report.counts.instances.iter();
             instance_errors.extend(instances.map(|(id, counts)| wire::InstanceErrors {
                 service: service.to_string(),

@@ -42,9 +42,9 @@ impl WatchProtocol {
         };
 
         let service = Arc::clone(&watched.name);
-        let known = &watched.state;
-        let is_first = !self.subscription(&service).has_state;
-        let has_foreign_view = self.is_foreign_view(known);
+        let local_state = &watched.state;
+        let is_first_update = !self.subscription(&service).has_state;
+        let has_foreign_view = self.is_foreign_view(local_state);
         // Keep the previous cluster's view while instances register with the new cluster.
         // `replace_foreign_views` requests a fresh view after the warmup.
         if self.keep_views_until.is_some() && has_foreign_view {
@@ -54,27 +54,27 @@ impl WatchProtocol {
         // An update older than our view is normally ignored, because the replica may be lagging.
         // The exception is the first response from an up-to-date replica. If even that response is
         // older, our view can't have come from this registry and must be replaced.
-        let force_replace = is_first && self.is_current;
+        let force_replace = is_first_update && self.is_current;
         self.subscription(&service).has_state = true;
         // Only deltas can request a delayed ack, which `apply_delta` schedules.
         if !matches!(update, Response::Delta(_)) {
-            self.schedule_ack(&service, known, Duration::ZERO);
+            self.schedule_ack(&service, local_state, Duration::ZERO);
         }
 
         let next_state = match update {
             Response::View(update) => {
                 self.subscription(&service).awaiting_view = false;
-                self.decode_view(&service, known, &update, force_replace)?
+                self.decode_view(&service, local_state, &update, force_replace)?
             }
-            Response::Delta(delta) => self.apply_delta(&service, known, &delta)?,
+            Response::Delta(delta) => self.apply_delta(&service, local_state, &delta)?,
             Response::Absent(absent) => {
                 self.subscription(&service).awaiting_view = false;
-                self.absent_state(known, absent.revision, force_replace)
+                self.absent_state(local_state, absent.revision, force_replace)
             }
             Response::Unchanged(_) => {
                 // `Unchanged` means that the replica thinks we already have its view. If we have no
                 // view from this cluster, request a full view.
-                if has_foreign_view || !matches!(known, ViewState::Present { .. }) {
+                if has_foreign_view || !matches!(local_state, ViewState::Present { .. }) {
                     self.resubscribe(&service)?;
                 }
                 None
@@ -98,20 +98,20 @@ impl WatchProtocol {
         self.subscribed.entry(Arc::clone(service)).or_default()
     }
 
-    /// Schedules the ack for an update to `known`.
+    /// Schedules the ack for an update to `local_state`.
     ///
     /// Acks are cumulative, so the earliest deadline wins when several updates are pending.
-    fn schedule_ack(&mut self, service: &Arc<str>, known: &ViewState, delay: Duration) {
+    fn schedule_ack(&mut self, service: &Arc<str>, local_state: &ViewState, delay: Duration) {
         let at = self.now + delay;
         let subscription = self.subscription(service);
-        if subscription.acked_revision >= known.revision() || at < subscription.ack_at {
+        if subscription.acked_revision >= local_state.revision() || at < subscription.ack_at {
             subscription.ack_at = at;
         }
     }
 
     /// Returns `true` if our view came from a different cluster than this replica's.
-    fn is_foreign_view(&self, known: &ViewState) -> bool {
-        matches!(known, ViewState::Present { source, .. } if source.cluster() != self.cluster)
+    fn is_foreign_view(&self, local_state: &ViewState) -> bool {
+        matches!(local_state, ViewState::Present { source, .. } if source.cluster() != self.cluster)
     }
 
     /// Requests a replacement for every view that came from a different cluster.
@@ -134,18 +134,18 @@ impl WatchProtocol {
     fn decode_view(
         &self,
         service: &Arc<str>,
-        known: &ViewState,
+        local_state: &ViewState,
         update: &wire::ViewUpdate,
         force_replace: bool,
     ) -> Result<Option<ViewState>, DisconnectReason> {
         let revision = update.revision;
-        let known_revision = known.revision();
+        let known_revision = local_state.revision();
         if force_replace && revision < known_revision {
             tracing::warn!(
                 %service, revision, known_revision,
                 "replacing a view that did not come from this registry"
             );
-        } else if !should_replace(known, update, self.cluster) {
+        } else if !should_replace(local_state, update, self.cluster) {
             if revision < known_revision {
                 tracing::info!(
                     %service, revision, known_revision,
@@ -158,7 +158,7 @@ impl WatchProtocol {
         let view = ReceivedView::decode(update)
             .map_err(|error| DisconnectReason::Broken(error.to_string()))?;
         tracing::debug!(%service, revision, "view received");
-        if let Source::Disk { cluster } = known.source() {
+        if let Source::Disk { cluster } = local_state.source() {
             tracing::info!(
                 %service, revision, known_revision, other_cluster = cluster != self.cluster,
                 "replacing the cached view with one from the registry"
@@ -177,14 +177,14 @@ impl WatchProtocol {
     fn apply_delta(
         &mut self,
         service: &Arc<str>,
-        known: &ViewState,
+        local_state: &ViewState,
         delta: &wire::ViewDelta,
     ) -> Result<Option<ViewState>, DisconnectReason> {
-        if self.subscription(service).awaiting_view || delta.revision <= known.revision() {
+        if self.subscription(service).awaiting_view || delta.revision <= local_state.revision() {
             return Ok(None);
         }
 
-        let applied = match known {
+        let applied = match local_state {
             ViewState::Present {
                 view,
                 source: Source::Registry { cluster },
@@ -199,7 +199,7 @@ impl WatchProtocol {
             Ok(view) => {
                 tracing::debug!(%service, revision = delta.revision, "delta received");
                 let delay = Duration::from_millis(delta.ack_after_ms.into());
-                self.schedule_ack(service, known, delay.min(ACK_DELAY_MAX));
+                self.schedule_ack(service, local_state, delay.min(ACK_DELAY_MAX));
                 Ok(Some(ViewState::Present {
                     view,
                     checksum: 0,
@@ -219,15 +219,15 @@ impl WatchProtocol {
     /// state.
     fn absent_state(
         &self,
-        known: &ViewState,
+        local_state: &ViewState,
         revision: u64,
         force_replace: bool,
     ) -> Option<ViewState> {
         let cluster = self.cluster;
-        let should_replace = match known {
+        let should_replace = match local_state {
             ViewState::Unknown => true,
-            known if !is_other_cluster(known.source().cluster(), cluster) => {
-                force_replace || revision > known.revision()
+            _ if !is_other_cluster(local_state.source().cluster(), cluster) => {
+                force_replace || revision > local_state.revision()
             }
             ViewState::Absent { .. } => true,
             // Our view came from a previous cluster, and the service may not have registered with
@@ -273,10 +273,10 @@ impl WatchProtocol {
 /// - At the same revision, the update wins if its checksum differs (one of the views must be wrong)
 ///   or if the known view came from the cache.
 /// - A view from a different cluster is always replaced.
-fn should_replace(known: &ViewState, update: &wire::ViewUpdate, cluster: u64) -> bool {
-    match known {
+fn should_replace(local_state: &ViewState, update: &wire::ViewUpdate, cluster: u64) -> bool {
+    match local_state {
         ViewState::Unknown => true,
-        known if is_other_cluster(known.source().cluster(), cluster) => true,
+        _ if is_other_cluster(local_state.source().cluster(), cluster) => true,
         ViewState::Absent { revision, .. } => update.revision > *revision,
         ViewState::Present {
             view,
@@ -292,8 +292,8 @@ fn should_replace(known: &ViewState, update: &wire::ViewUpdate, cluster: u64) ->
     }
 }
 
-/// Returns `true` if the cluster IDs differ. A `replica` ID of 0 means unknown and matches
+/// Returns `true` if the cluster IDs differ. A `replica_cluster` of 0 means unknown and matches
 /// anything.
-fn is_other_cluster(known: u64, replica: u64) -> bool {
-    replica != 0 && known != replica
+fn is_other_cluster(view_cluster: u64, replica_cluster: u64) -> bool {
+    replica_cluster != 0 && view_cluster != replica_cluster
 }

@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use super::{RestoredRoute, groups};
+use super::{RestoredRoute, RollbackMode, weighted_groups};
 use crate::model::group::{Group, GroupState};
 use crate::model::history::RouteChange;
 use crate::model::name::GroupName;
@@ -28,7 +28,7 @@ pub(super) fn route_without(
     current: &Route,
     raise: Option<&RouteChange>,
     excluded: &[&GroupName],
-    force: bool,
+    mode: RollbackMode,
 ) -> Result<RestoredRoute, RollbackBlocked> {
     let mut weighted = excluded
         .iter()
@@ -76,7 +76,7 @@ pub(super) fn route_without(
         restored_route,
         is_newer,
         has_instances,
-        force,
+        mode,
     )
 }
 
@@ -87,7 +87,7 @@ fn limit_newer_releases(
     restored_route: RestoredRoute,
     is_newer: impl Fn(&GroupName) -> bool,
     has_instances: impl Fn(&GroupName) -> bool,
-    force: bool,
+    mode: RollbackMode,
 ) -> Result<RestoredRoute, RollbackBlocked> {
     let weights = &restored_route.route.weights;
     let rises =
@@ -106,7 +106,7 @@ fn limit_newer_releases(
             let warning = format!("{group} is a newer release, so its share is unchanged");
             Ok(with_weights(current, weights, Some(warning)))
         }
-        _ if force => Ok(restored_route),
+        _ if mode == RollbackMode::Forced => Ok(restored_route),
         _ => Err(RollbackBlocked::NewerRelease {
             service: service.name().clone(),
             group: group.clone(),
@@ -134,7 +134,7 @@ fn no_other_group(
     match (before, current.weights.only()) {
         (Some(before), _) => RollbackBlocked::GroupsGone {
             service,
-            groups: groups(before),
+            groups: weighted_groups(before),
         },
         (None, Some(group)) => RollbackBlocked::FirstGroup {
             service,
@@ -155,12 +155,12 @@ fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Opti
 
     let omitted = before.weights.iter().filter(|(name, _)| !should_keep(name));
     let warnings = omitted.map(|(name, weight)| {
-        let had = percent(weight);
-        let now = match service.group_state(name) {
+        let share = percent(weight);
+        let state = match service.group_state(name) {
             Some(GroupState::RolledBack) => "rolled back",
             _ => "gone",
         };
-        format!("group {name} is {now}, so its previous {had}% share goes to the other groups")
+        format!("group {name} is {state}, so its previous {share}% share goes to the other groups")
     });
 
     Some(RestoredRoute {

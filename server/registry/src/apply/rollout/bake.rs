@@ -53,10 +53,10 @@ impl Registry {
             let is_final = matches!(previous.state, State::Passed | State::NotAnalyzed)
                 && previous.has_all_traffic()
                 && share == WHOLE;
-            let is_enough = previous.plan.covers(&plan)
+            let covers_request = previous.plan.covers(&plan)
                 && !request.replace
                 && !service.has_process_since(&requested.group, previous.revision);
-            if is_final && (is_enough || !has_controls) {
+            if is_final && (covers_request || !has_controls) {
                 return Ok(self.joined_output(at, Arc::clone(previous)));
             }
         }
@@ -64,18 +64,8 @@ impl Registry {
             self.check_rollout_limit()?;
         }
 
-        let mut bake = Rollout::new(at, vec![canary], request);
-        bake.step = Some(plan.steps.len() as u32 - 1);
-        bake.step_started_at = request.change.at;
-        bake.plan = plan;
+        let mut bake = new_bake(at, canary, plan, request);
         bake.has_shipped = share == WHOLE;
-        if has_controls {
-            bake.state = State::Progressing;
-        } else {
-            bake.state = State::NotAnalyzed;
-            let message = "there is no previous release to compare it with or roll back to";
-            bake.finding = Finding::new(Cause::None, message);
-        }
         if let Some(previous) = previous.filter(|previous| previous.canaries.len() == 1) {
             bake.checkpoint = previous.checkpoint.clone();
         }
@@ -194,6 +184,25 @@ impl Registry {
     }
 }
 
+/// Creates a bake at the last step of `plan`. Without controls, it ends immediately.
+fn new_bake(at: Position, canary: Canary, plan: Plan, request: &StartRollout) -> Rollout {
+    let has_controls = !canary.controls.is_empty();
+
+    let mut bake = Rollout::new(at, vec![canary], request);
+    bake.step = Some(plan.steps.len() as u32 - 1);
+    bake.step_started_at = request.change.at;
+    bake.plan = plan;
+
+    if has_controls {
+        bake.state = State::Progressing;
+    } else {
+        bake.state = State::NotAnalyzed;
+        let message = "there is no previous release to compare it with or roll back to";
+        bake.finding = Finding::new(Cause::None, message);
+    }
+    bake
+}
+
 /// Returns the releases that a bake compares against and steps back to.
 fn bake_controls(service: &Service, route: &Route, baked: &Group) -> Vec<GroupName> {
     let replaced: Vec<_> = service.replaced_by(&baked.name).collect();
@@ -201,23 +210,23 @@ fn bake_controls(service: &Service, route: &Route, baked: &Group) -> Vec<GroupNa
         .history()
         .any(|change| matches!(change.kind, ChangeKind::Recovered { .. }));
 
-    let is_control = |other: &&Group| {
+    let is_control = |group: &&Group| {
         if route.weights.only().is_none() {
-            route.weights.get(&other.name) > 0
+            route.weights.get(&group.name) > 0
         } else if replaced.is_empty() && is_recovered {
             // After data loss, there is no record of what this release replaced. Treat every
             // standby or dark group with instances as a control, so that the release isn't mistaken
             // for a first deploy.
-            let state = service.group_state(&other.name);
-            other.instances > 0 && matches!(state, Some(GroupState::Standby | GroupState::Dark))
+            let state = service.group_state(&group.name);
+            group.instances > 0 && matches!(state, Some(GroupState::Standby | GroupState::Dark))
         } else {
-            replaced.contains(&&other.name) && other.can_be_restored()
+            replaced.contains(&&group.name) && group.can_be_restored()
         }
     };
 
-    let others = service.groups().filter(|other| other.name != baked.name);
+    let others = service.groups().filter(|group| group.name != baked.name);
     others
         .filter(is_control)
-        .map(|other| other.name.clone())
+        .map(|group| group.name.clone())
         .collect()
 }

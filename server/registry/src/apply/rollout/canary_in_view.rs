@@ -22,18 +22,17 @@ impl Registry {
     ) {
         for name in self.affected_services(command, outcome, events) {
             let canary = self.canary_for_view(&name);
-            if self
+            let is_outdated = self
                 .service(&name)
-                .is_some_and(|service| service.canary != canary)
-                && let Some(service) = self.service_mut(&name)
-            {
+                .is_some_and(|service| service.canary != canary);
+            if is_outdated && let Some(service) = self.service_mut(&name) {
                 service.canary = canary;
                 service.revision = at.revision();
-                events.extend(
-                    service
-                        .change_event()
-                        .filter(|event| !events.contains(event)),
-                );
+                if let Some(event) = service.change_event()
+                    && !events.contains(&event)
+                {
+                    events.push(event);
+                }
             }
         }
     }

@@ -56,7 +56,7 @@ impl Rollout {
             (_, State::RolledBack) => NotificationKind::RolledBack,
             (_, State::Completed) => NotificationKind::Completed,
             (_, State::Passed) => NotificationKind::Passed,
-            _ => return,
+            (_, State::Starting | State::Progressing | State::Paused) => return,
         };
 
         let message = self.finding.message.clone();

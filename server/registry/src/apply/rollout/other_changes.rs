@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use crate::apply::rollback::RollbackMode;
 use crate::apply::rollout::operator_finding;
 use crate::model::command::{Change, Rollback, RollbackTarget, Shift, Target, Undo};
 use crate::model::event::Event;
@@ -68,7 +69,7 @@ impl Registry {
                     .any(|target| target.service == canary.service)
             };
             for canary in rollout.canaries.iter().filter(|canary| !is_named(canary)) {
-                match self.plan_roll_back(canary, change.force) {
+                match self.plan_roll_back(canary, RollbackMode::requested_by(change)) {
                     Ok(plan) => {
                         output.append(self.commit(at, &[&canary.service], vec![plan], change))
                     }
@@ -84,10 +85,13 @@ impl Registry {
             warnings.push(format!("this ends the {} of {}", rollout.noun(), target.service).into());
             warnings.extend(self.unanalyzed_canary_warnings(&rollout));
 
-            // There is one warning per canary that still has traffic, so no warnings means that all
-            // were rolled back.
-            let is_complete = self.unanalyzed_canary_warnings(&rollout).is_empty();
-            self.end_rollout(at, rollout, is_complete, finding, change);
+            let has_traffic = |canary: &Canary| self.canary_weight(canary) > 0;
+            let state = if rollout.canaries.iter().any(has_traffic) {
+                State::TakenOver
+            } else {
+                State::RolledBack
+            };
+            self.end_rollout(at, rollout, state, finding, change);
         }
     }
 
@@ -99,11 +103,7 @@ impl Registry {
         target: &RollbackTarget,
         routed: &RouteUpdate,
     ) -> Vec<Notice> {
-        let has_changed = routed
-            .changes
-            .iter()
-            .any(|change| change.service == target.service && change.changes_weights());
-        if !has_changed {
+        if !changes_weights(routed, &target.service) {
             return Vec::new();
         }
         let Some(rollout) = self.rollouts.for_service(&target.service).next() else {
@@ -140,11 +140,7 @@ impl Registry {
         output: &mut Output<RouteUpdate>,
     ) {
         for shift in &request.shifts {
-            let has_changed = output
-                .outcome
-                .changes
-                .iter()
-                .any(|change| change.service == shift.service && change.changes_weights());
+            let has_changed = changes_weights(&output.outcome, &shift.service);
             let live = self.rollouts.live(&shift.service);
             if has_changed && live.is_some_and(|live| live.is_bake()) {
                 let warning = format!("this ends the bake of {} without a verdict", shift.service);
@@ -184,8 +180,7 @@ impl Registry {
             warnings.push(format!("this ends the rollout of {}", shift.service).into());
             warnings.extend(self.unanalyzed_canary_warnings(&rollout));
 
-            let is_rolled_back = false;
-            self.end_rollout(at, rollout, is_rolled_back, finding, &request.change);
+            self.end_rollout(at, rollout, State::TakenOver, finding, &request.change);
         }
     }
 
@@ -254,25 +249,27 @@ impl Registry {
             let is_undone =
                 is_newest && rollout.state == State::Completed && self.is_rolled_back(canary);
             let uses_control = canary.controls.iter().any(|group| weights.get(group) > 0);
-            let mut changed = Rollout::clone(rollout);
+            let mut updated_rollout = Rollout::clone(rollout);
 
             if rollout.is_live() || is_undone {
                 let finding = Finding::new(Cause::Operator, &message);
-                let is_complete = rollout
-                    .canaries
-                    .iter()
-                    .all(|canary| self.is_rolled_back(canary));
-                changed.route_revision = at.revision();
+                let is_rolled_back = |canary: &Canary| self.is_rolled_back(canary);
+                let state = if rollout.canaries.iter().all(is_rolled_back) {
+                    State::RolledBack
+                } else {
+                    State::TakenOver
+                };
+                updated_rollout.route_revision = at.revision();
                 let final_change = rollout.automatic_change("", change.at);
-                self.end_rollout(at, changed, is_complete, finding, &final_change);
+                self.end_rollout(at, updated_rollout, state, finding, &final_change);
             } else if rollout.is_open() {
                 // Don't tear down a control that is serving traffic again, and don't let a step
                 // back overwrite the new weights.
-                changed.awaits_teardown &= !uses_control;
-                changed.can_step_back = false;
+                updated_rollout.awaits_teardown &= !uses_control;
+                updated_rollout.can_step_back = false;
                 // Don't bump the rollout's revision. Comparing revisions then shows that the route
                 // changed after the rollout.
-                self.rollouts.store(Arc::new(changed));
+                self.rollouts.store(Arc::new(updated_rollout));
             }
         }
     }
@@ -302,15 +299,10 @@ impl Registry {
         &mut self,
         at: Position,
         mut rollout: Rollout,
-        is_rolled_back: bool,
+        state: State,
         finding: Finding,
         change: &Change,
     ) {
-        let state = if is_rolled_back {
-            State::RolledBack
-        } else {
-            State::TakenOver
-        };
         rollout.enter(state, finding, change);
         self.store_rollout(at, rollout);
     }
@@ -339,4 +331,11 @@ impl Registry {
         };
         rollout.canaries.iter().filter_map(warning).collect()
     }
+}
+
+fn changes_weights(update: &RouteUpdate, service: &ServiceName) -> bool {
+    update
+        .changes
+        .iter()
+        .any(|change| change.service == *service && change.changes_weights())
 }

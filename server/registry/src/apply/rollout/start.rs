@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use prost::bytes::Bytes;
 
+use crate::apply::rollback::RollbackMode;
 use crate::apply::rollout::operator_finding;
 use crate::apply::routing::check_service_list;
 use crate::apply::shift::check_groups;
@@ -63,27 +64,27 @@ impl Registry {
             }
 
             // Work on a copy, because starting can fail after other rollouts have been rolled back.
-            let mut changed = registry.clone();
-            let output = changed.start(at, request)?;
-            *registry = changed;
+            let mut scratch = registry.clone();
+            let output = scratch.start(at, request)?;
+            *registry = scratch;
             Ok(output)
         })
     }
 
     /// Returns the latest rollout if it covers all of these canaries and is live or still at 100%.
-    fn find_joinable_rollout(&self, request: &[NewCanary]) -> Option<Arc<Rollout>> {
+    fn find_joinable_rollout(&self, canaries: &[NewCanary]) -> Option<Arc<Rollout>> {
         let newest = self
             .rollouts
-            .for_service(&request.first()?.service)
+            .for_service(&canaries.first()?.service)
             .find(|rollout| !rollout.is_bake())?;
-        let is_included = |request: &NewCanary| {
-            newest.canary(&request.service).is_some_and(|canary| {
+        let is_included = |new_canary: &NewCanary| {
+            newest.canary(&new_canary.service).is_some_and(|canary| {
                 let is_done =
                     newest.state == State::Completed && self.canary_weight(canary) == WHOLE;
-                canary.group == request.group && (newest.is_live() || is_done)
+                canary.group == new_canary.group && (newest.is_live() || is_done)
             })
         };
-        request.iter().all(is_included).then(|| Arc::clone(newest))
+        canaries.iter().all(is_included).then(|| Arc::clone(newest))
     }
 
     /// Starts a new rollout. Call this on a copy, since an error can leave partial changes behind.
@@ -115,7 +116,7 @@ impl Registry {
         let mut canaries = request
             .canaries
             .iter()
-            .map(|request| self.new_canary(request, change.at))
+            .map(|canary| self.new_canary(canary, change.at))
             .collect::<Result<Vec<_>, _>>()?;
         canaries.sort_by(|left, right| left.service.cmp(&right.service));
 
@@ -263,8 +264,7 @@ impl Registry {
 
         // Reject a rollout that could never be rolled back. This happens when the group already has
         // traffic and there is no earlier route to restore.
-        let force = true;
-        self.plan_roll_back(&canary, force)?;
+        self.plan_roll_back(&canary, RollbackMode::Forced)?;
         Ok(canary)
     }
 }

@@ -27,16 +27,33 @@ impl Registry {
         }
 
         let mut rollout = Rollout::clone(current);
+        let output = self.apply_move(at, &mut rollout, request)?;
+        rollout.checkpoint = request.checkpoint.clone();
+        Ok(self.store_with_outcome(at, rollout, output))
+    }
+
+    /// Applies a transition if the rollout's state allows it.
+    fn apply_move(
+        &mut self,
+        at: Position,
+        rollout: &mut Rollout,
+        request: &MoveRollout,
+    ) -> Result<Output<RouteUpdate>, Rejection> {
         let finding = request.finding.clone();
-        let change = &rollout.automatic_change(&history_reason(&rollout, request), request.at);
+        let change = &rollout.automatic_change(&history_reason(rollout, request), request.at);
         let is_running = rollout.is_live() && rollout.state != State::Paused;
 
         let output = match request.to {
             Move::Stay if rollout.is_open() => self.unchanged_output(at),
-            Move::Warn if rollout.is_under_analysis() => self.unchanged_output(at),
-            Move::Hold if is_running => {
-                self.set_state(at, &mut rollout, State::Held, finding, change)
+            Move::Warn if rollout.is_under_analysis() => {
+                let kind = match finding.cause {
+                    Cause::ControlWorse => NotificationKind::ControlDegraded,
+                    _ => NotificationKind::CanaryDegraded,
+                };
+                rollout.add_notification(kind, &finding.message, at.revision(), request.at);
+                self.unchanged_output(at)
             }
+            Move::Hold if is_running => self.set_state(at, rollout, State::Held, finding, change),
             // Holding a completed rollout doesn't change its state. It only updates the finding,
             // and sends a notification if the cause has changed.
             Move::Hold if rollout.can_step_back => {
@@ -54,30 +71,30 @@ impl Registry {
             }
             Move::Continue if is_running => {
                 let state = rollout.running_state();
-                self.set_state(at, &mut rollout, state, Finding::default(), change)
+                self.set_state(at, rollout, state, Finding::default(), change)
             }
             Move::Pause if is_running => {
-                self.set_state(at, &mut rollout, State::Paused, finding, change)
+                self.set_state(at, rollout, State::Paused, finding, change)
             }
             Move::Advance if is_running && rollout.is_at_starting_share() => {
-                self.set_state(at, &mut rollout, State::Passed, finding, change)
+                self.set_state(at, rollout, State::Passed, finding, change)
             }
             Move::Advance if is_running => {
                 let step = rollout.next_step();
-                self.raise_share(at, &mut rollout, step, finding, change)?
+                self.raise_share(at, rollout, step, finding, change)?
             }
             Move::Return if is_running => {
                 let step = rollout.stepped_back_from.ok_or(RolloutRejection::Changed)?;
-                self.raise_share(at, &mut rollout, step, finding, change)?
+                self.raise_share(at, rollout, step, finding, change)?
             }
             Move::StepBack if rollout.state != State::Paused => {
-                let step = self.check_step_back(&rollout)?;
-                let output = self.go_to_step(at, &mut rollout, step, change)?;
+                let step = self.check_step_back(rollout)?;
+                let output = self.go_to_step(at, rollout, step, change)?;
                 rollout.finding = finding;
                 output
             }
             Move::TryRollBack if is_running && rollout.step > Some(0) => {
-                self.check_roll_back(&rollout)?;
+                self.check_roll_back(rollout)?;
 
                 // If this trial rollback fails, the canary must not end up with more traffic than
                 // it has now. Forget any higher step, so that `go_to_step` records the current step
@@ -87,7 +104,7 @@ impl Registry {
                     force: true,
                     ..change.clone()
                 };
-                let output = self.go_to_step(at, &mut rollout, 0, &forced)?;
+                let output = self.go_to_step(at, rollout, 0, &forced)?;
                 rollout.finding = finding;
                 output
             }
@@ -98,8 +115,8 @@ impl Registry {
                 self.unchanged_output(at)
             }
             Move::RollBack if rollout.is_live() => {
-                self.check_roll_back(&rollout)?;
-                self.roll_back(at, &mut rollout, finding, change)?
+                self.check_roll_back(rollout)?;
+                self.roll_back(at, rollout, finding, change)?
             }
             Move::EndTeardown if rollout.awaits_teardown => {
                 rollout.awaits_teardown = false;
@@ -111,16 +128,7 @@ impl Registry {
             _ => return Err(RolloutRejection::Changed.into()),
         };
 
-        if request.to == Move::Warn {
-            let kind = match request.finding.cause {
-                Cause::ControlWorse => NotificationKind::ControlDegraded,
-                _ => NotificationKind::CanaryDegraded,
-            };
-            rollout.add_notification(kind, &request.finding.message, at.revision(), request.at);
-        }
-
-        rollout.checkpoint = request.checkpoint.clone();
-        Ok(self.store_with_outcome(at, rollout, output))
+        Ok(output)
     }
 
     /// Moves to a higher step if every group has enough capacity.

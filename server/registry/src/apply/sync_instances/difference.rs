@@ -86,19 +86,19 @@ impl Batches {
 ///
 /// This puts every ready group in the first batch, so batching doesn't affect the initial route.
 fn with_each_group_first(instances: Vec<SyncedInstance>) -> impl Iterator<Item = SyncedInstance> {
-    let mut seen = BTreeSet::new();
-    let mut first = Vec::new();
+    let mut ready_groups = BTreeSet::new();
+    let mut front = Vec::new();
     let mut rest = Vec::new();
     for instance in instances {
-        let is_first = instance.status == Status::Ready
-            && seen.insert((instance.namespace.clone(), instance.group.clone()));
-        if is_first || first.is_empty() {
-            first.push(instance);
+        let is_first_in_group = instance.status == Status::Ready
+            && ready_groups.insert((instance.namespace.clone(), instance.group.clone()));
+        if is_first_in_group || front.is_empty() {
+            front.push(instance);
         } else {
             rest.push(instance);
         }
     }
-    first.into_iter().chain(rest)
+    front.into_iter().chain(rest)
 }
 
 /// Estimates an instance's encoded size.

@@ -95,7 +95,11 @@ impl RollbackBlocked {
                     .service(service)
                     .target(group),
             ),
-            _ => None,
+            Self::FirstRoute(_)
+            | Self::FirstGroup { .. }
+            | Self::Returned { .. }
+            | Self::NewerRule { .. }
+            | Self::NoneReady { .. } => None,
         }
     }
 }

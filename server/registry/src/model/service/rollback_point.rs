@@ -83,12 +83,12 @@ impl Service {
             // The last raise counts as undone if every group it raised is back at 0. If an earlier
             // change already undid the raise, leave that change in `undone_by`.
             let has_no_weight = |name| change.after.weights.get(name) == 0;
-            let undone_by = last.undone_by.take().unwrap_or_else(|| Arc::clone(change));
-            last.undone_by = last
-                .change
-                .raised_groups()
-                .all(has_no_weight)
-                .then_some(undone_by);
+            let is_undone = last.change.raised_groups().all(has_no_weight);
+            if !is_undone {
+                last.undone_by = None;
+            } else if last.undone_by.is_none() {
+                last.undone_by = Some(Arc::clone(change));
+            }
         }
     }
 

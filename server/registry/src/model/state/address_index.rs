@@ -27,6 +27,9 @@ use crate::model::revision::Revision;
 use crate::model::service::Service;
 use crate::model::state::Registry;
 
+/// An instance and the name of its service.
+type Registered<'a> = (&'a ServiceName, &'a Arc<Instance>);
+
 /// An instance's claim to an address. Sorts by address, then oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
@@ -62,13 +65,26 @@ pub struct UnprovenClaim {
     pub later: (ServiceName, Arc<Instance>),
 }
 
+/// The leases that lose their address to a new instance.
+#[derive(Debug, Default)]
+pub(crate) struct DisplacedLeases {
+    pub(crate) suspect: Vec<LeaseKey>,
+    /// Leases of instances that aren't SUSPECT.
+    pub(crate) trusted: Vec<LeaseKey>,
+}
+
 impl AddressConflict {
     /// Returns the instance that owns the address, and its service.
     ///
     /// A later registration only becomes the owner if it's allowed to displace the previous one.
     pub fn holder(&self) -> Option<&(ServiceName, Arc<Instance>)> {
         self.instances.iter().reduce(|holder, later| {
-            if takes_address((&later.0, &later.1), (&holder.0, &holder.1)) {
+            let (holder_service, holder_instance) = holder;
+            let (later_service, later_instance) = later;
+            if takes_address(
+                (later_service, later_instance),
+                (holder_service, holder_instance),
+            ) {
                 later
             } else {
                 holder
@@ -122,11 +138,11 @@ impl AddressIndex {
 
 /// Returns whether `later` displaces `earlier` from their shared address.
 fn takes_address(
-    (later_service, later): (&ServiceName, &Arc<Instance>),
-    (service, earlier): (&ServiceName, &Arc<Instance>),
+    (later_service, later): Registered<'_>,
+    (earlier_service, earlier): Registered<'_>,
 ) -> bool {
     let is_allowed = match earlier.tls_identity() {
-        None => service == later_service || later.may_take_address(),
+        None => earlier_service == later_service || later.may_take_address(),
         identity => identity == later.tls_identity(),
     };
     is_allowed && !later.is_same_process_as(earlier)
@@ -192,47 +208,61 @@ impl Registry {
     /// A claim is ignored if the earlier instance is alive and has proven that it owns the address.
     /// Otherwise, any service could trigger alarms for other services at will.
     pub fn unproven_claims(&self, name: &ServiceName) -> Vec<UnprovenClaim> {
-        type Registered<'a> = (&'a ServiceName, &'a Arc<Instance>);
-        let remains = |(name, instance): Registered<'_>| {
-            let service = self.service(name);
-            service.is_some_and(|service| !service.is_leaving(instance))
-        };
-        let is_claim = |earlier: Registered<'_>, later: Registered<'_>| {
-            let (_, earlier_instance) = earlier;
-            let (_, later_instance) = later;
-            let has_proof =
-                earlier_instance.may_take_address() || earlier_instance.tls_identity().is_some();
-            (earlier_instance.suspect_since().is_some() || !has_proof)
-                && later_instance.suspect_since().is_none()
-                && !later_instance.is_same_process_as(earlier_instance)
-                && !takes_address(later, earlier)
-                && remains(earlier)
-                && remains(later)
-        };
-
         let instances = self
             .service(name)
             .into_iter()
             .flat_map(Service::leased_instances);
-        let claims = instances.filter_map(|instance| {
-            let ours = (name, instance);
-            let registered =
-                self.registered_at(instance.address(), Revision(0), Revision(u64::MAX));
-            let mut pairs = registered.filter(|other| other.0 != name).map(|other| {
-                if other.1.address_since() < instance.address_since() {
-                    (other, ours)
-                } else {
-                    (ours, other)
-                }
-            });
+        instances
+            .filter_map(|instance| self.find_unproven_claim(name, instance))
+            .collect()
+    }
 
-            let (earlier, later) = pairs.find(|(earlier, later)| is_claim(*earlier, *later))?;
-            Some(UnprovenClaim {
-                earlier: (earlier.0.clone(), Arc::clone(earlier.1)),
-                later: (later.0.clone(), Arc::clone(later.1)),
-            })
-        });
-        claims.collect()
+    /// Returns the first unproven claim between `instance` and an instance of another service.
+    fn find_unproven_claim(
+        &self,
+        service: &ServiceName,
+        instance: &Arc<Instance>,
+    ) -> Option<UnprovenClaim> {
+        let to_owned =
+            |(service, instance): Registered<'_>| (service.clone(), Arc::clone(instance));
+
+        let registrations = self.registered_at(instance.address(), Revision(0), Revision(u64::MAX));
+        for (rival_service, rival) in registrations {
+            if rival_service == service {
+                continue;
+            }
+
+            let (earlier, later) = if rival.address_since() < instance.address_since() {
+                ((rival_service, rival), (service, instance))
+            } else {
+                ((service, instance), (rival_service, rival))
+            };
+            if self.is_unproven_claim(earlier, later) {
+                return Some(UnprovenClaim {
+                    earlier: to_owned(earlier),
+                    later: to_owned(later),
+                });
+            }
+        }
+        None
+    }
+
+    fn is_unproven_claim(&self, earlier: Registered<'_>, later: Registered<'_>) -> bool {
+        let (_, earlier_instance) = earlier;
+        let has_proof =
+            earlier_instance.may_take_address() || earlier_instance.tls_identity().is_some();
+        if has_proof && earlier_instance.suspect_since().is_none() {
+            return false;
+        }
+
+        let (_, later_instance) = later;
+        let is_live_rival = later_instance.suspect_since().is_none()
+            && !later_instance.is_same_process_as(earlier_instance);
+        let remains = |(name, instance): Registered<'_>| {
+            let service = self.service(name);
+            service.is_some_and(|service| !service.is_leaving(instance))
+        };
+        is_live_rival && !takes_address(later, earlier) && remains(earlier) && remains(later)
     }
 
     /// Returns whether another process has taken over this instance's address.
@@ -248,29 +278,29 @@ impl Registry {
     /// Returns the leases of all instances whose address another process has taken over.
     pub fn displaced_leases(&self) -> Vec<LeaseKey> {
         let mut claims = self.addresses().0.iter().peekable();
-        let mut found = Vec::new();
+        let mut leases = Vec::new();
         while let Some(claim) = claims.next() {
             // Claims are sorted by address and then by age, so a displaced claim is always followed
             // by another claim to the same address. Checking for that cheaply rules out most
             // claims.
-            let next = claims.peek().filter(|next| next.address == claim.address);
-            if next.is_some()
-                && let Some((service, instance)) = self.claimant(claim)
-            {
-                found.push(instance.lease_key(service));
+            let has_later_claim = claims
+                .peek()
+                .is_some_and(|next| next.address == claim.address);
+            if has_later_claim && let Some((service, instance)) = self.claimant(claim) {
+                leases.push(instance.lease_key(service));
             }
         }
 
-        found.retain(|key| self.has_lost_address(key));
-        found
+        leases.retain(|key| self.has_lost_address(key));
+        leases
     }
 
-    /// Returns the leases that a new instance displaces, as `(suspect, not_suspect)`.
+    /// Returns the leases that a new instance displaces.
     pub(crate) fn leases_displaced_by(
         &self,
         service: &ServiceName,
         instance: &Arc<Instance>,
-    ) -> (Vec<LeaseKey>, Vec<LeaseKey>) {
+    ) -> DisplacedLeases {
         let since = instance.address_since();
         let earlier = || {
             self.registered_at(instance.address(), Revision(0), since)
@@ -283,19 +313,23 @@ impl Registry {
             instance.process_id.is_some() && last.is_same_process_as(instance)
         };
         if earlier().next().is_none_or(is_same_process) {
-            return Default::default();
+            return DisplacedLeases::default();
         }
 
-        let losing = earlier().filter(|other| takes_address((service, instance), *other));
-        let (suspect, trusted): (Vec<_>, Vec<_>) =
-            losing.partition(|(_, other)| other.suspect_since().is_some());
-        let keys = |found: Vec<(&ServiceName, &Arc<Instance>)>| {
-            found
-                .into_iter()
-                .map(|(service, other)| other.lease_key(service))
-                .collect()
-        };
-        (keys(suspect), keys(trusted))
+        let mut displaced = DisplacedLeases::default();
+        for (rival_service, rival) in earlier() {
+            if !takes_address((service, instance), (rival_service, rival)) {
+                continue;
+            }
+
+            let lease = rival.lease_key(rival_service);
+            if rival.suspect_since().is_some() {
+                displaced.suspect.push(lease);
+            } else {
+                displaced.trusted.push(lease);
+            }
+        }
+        displaced
     }
 
     /// Looks up the service and instance behind a claim.

@@ -1,5 +1,9 @@
 //! Access to the cluster history and the revocation list.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use crate::model::cluster_changes::ClusterChange;
 use crate::model::command::Change;
 use crate::model::limits::HISTORY_MAX;
@@ -7,9 +11,6 @@ use crate::model::rejection::Rejection;
 use crate::model::revision::Position;
 use crate::model::state::Registry;
 use crate::model::text::Identity;
-use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::sync::Arc;
 
 impl Registry {
     /// Returns recent cluster-wide changes, newest first.

@@ -74,14 +74,14 @@ impl Registry {
         imported.extract_if(.., is_local).collect()
     }
 
-    /// Allows a namespace, returning `false` if it was already allowed.
+    /// Adds a namespace to the service's allowlist, unless it's already there.
     pub(crate) fn allow(
         &mut self,
         service: &ServiceName,
         from: &SourceNamespace,
-    ) -> Result<bool, Rejection> {
+    ) -> Result<(), Rejection> {
         let Err(position) = self.allowed_in(service).binary_search(from) else {
-            return Ok(false);
+            return Ok(());
         };
 
         if self.allowed_in(service).len() >= NAMESPACES_MAX {
@@ -106,27 +106,29 @@ impl Registry {
         let by_service = &mut Arc::make_mut(&mut self.cluster).allowed;
         let allowed = by_service.entry(service.clone()).or_default();
         allowed.namespaces.insert(position, from.clone());
-        Ok(true)
+        Ok(())
     }
 
-    /// Applies an operator's request to allow or deny a namespace.
-    pub(crate) fn update_allowlist(
+    /// Applies an operator's request to allow a namespace.
+    pub(crate) fn allow_as_operator(
         &mut self,
         service: &ServiceName,
         from: &SourceNamespace,
-        deny: bool,
     ) -> Result<(), Rejection> {
-        if !deny {
-            self.allow(service, from)?;
-        }
+        self.allow(service, from)?;
 
         if let Some(allowed) = Arc::make_mut(&mut self.cluster).allowed.get_mut(service) {
-            if deny {
-                allowed.namespaces.retain(|other| other != from);
-            }
             allowed.is_confirmed |= !from.source.is_link();
         }
         Ok(())
+    }
+
+    /// Applies an operator's request to deny a namespace.
+    pub(crate) fn deny_as_operator(&mut self, service: &ServiceName, from: &SourceNamespace) {
+        if let Some(allowed) = Arc::make_mut(&mut self.cluster).allowed.get_mut(service) {
+            allowed.namespaces.retain(|namespace| namespace != from);
+            allowed.is_confirmed |= !from.source.is_link();
+        }
     }
 
     /// Returns whether an operator has edited the service's allowlist.

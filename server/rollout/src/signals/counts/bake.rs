@@ -19,6 +19,12 @@ use crate::statistics::tally::Breakdown;
 const MARGIN_MIN: f64 = 0.005;
 const MARGIN_MAX: f64 = 0.02;
 
+/// A bake never passes at this error rate, whatever the control's.
+const ERROR_RATE_MAX: f64 = 0.5;
+
+/// The `error-rate` signal's default threshold ratio.
+const DEFAULT_RATIO: f64 = 1.5;
+
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Bake {
     /// The canary's errors in this step. Intervals in which the control had an outage count for
@@ -45,7 +51,7 @@ pub(super) fn assess_excess(fault: Fault, step: &Totals) -> Option<Assessment> {
     let rate = canary.mean()?;
     let is_elevated = rate > control.mean().unwrap_or(0.0) + MARGIN_MIN;
     let exceeds_threshold = is_elevated && Some(rate) > step.threshold();
-    let is_mostly_failing = fault == Fault::Failure && rate >= 0.5;
+    let is_mostly_failing = fault == Fault::Failure && rate >= ERROR_RATE_MAX;
 
     let caveat = if is_elevated && step.may_exceed_threshold() {
         Finding::NotProvenWithinThreshold
@@ -84,7 +90,8 @@ impl Bake {
         };
 
         // If the plan's threshold is looser than the default, widen the margin by the same amount.
-        let extra_margin = threshold.above(baseline) - (1.5 * baseline).max(baseline + MARGIN_MIN);
+        let extra_margin =
+            threshold.above(baseline) - (DEFAULT_RATIO * baseline).max(baseline + MARGIN_MIN);
         let margin = (baseline / 2.0).clamp(MARGIN_MIN, MARGIN_MAX) + extra_margin.max(0.0);
 
         self.failures.merge(canary, weight);
@@ -98,12 +105,12 @@ impl Bake {
         let rest = self.failures.without_outlier();
 
         // Most requests must succeed, no matter how badly the control is doing.
-        let allowed = (self.allowed / all.requests).min(0.5);
+        let allowed = (self.allowed / all.requests).min(ERROR_RATE_MAX);
         if rest.upper_bound() <= allowed {
             return None;
         }
 
-        // With no requests, `allowed` is a meaningless 0.5, so assume the smallest margin.
+        // With no requests, `allowed` is meaningless, so assume the smallest margin.
         let margin = if all.requests > 0.0 {
             allowed
         } else {

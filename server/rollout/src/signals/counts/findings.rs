@@ -6,10 +6,12 @@ use trimtab_proto::requests::method;
 use super::{Counts, State};
 use crate::assessment::{Assessment, Classification, Context};
 use crate::finding::{Errors, Finding, Rates};
-use crate::statistics::outliers::PeerComparison;
 
 /// Requests that an outlier's peers must have served before they can be considered healthy.
 const PEER_REQUESTS_MIN: f64 = 30.0;
+
+/// Maximum number of error statuses listed in a finding.
+const LISTED_STATUSES_MAX: usize = 2;
 
 impl Counts {
     /// Returns the method that is mainly responsible for the excess faults, if any. It must account
@@ -51,14 +53,14 @@ impl Counts {
 
         let mut findings = Vec::new();
         if let Some(method) = method {
-            let most = self
+            let most_common = self
                 .statuses
                 .rows_for(method)
                 .iter()
                 .max_by_key(|row| row.sums.requests);
             findings.push(Finding::Errors(Errors::InMethod {
                 method: method.to_owned(),
-                status: most.map(|row| row.status),
+                status: most_common.map(|row| row.status),
                 rates,
             }));
             metrics.push(all.metric(self.fault.noun()));
@@ -82,14 +84,18 @@ impl Counts {
     ///
     /// Counts are omitted because the verdict may cover only part of the step.
     fn most_frequent(&self) -> Option<Finding> {
-        let statuses = self.statuses.statuses(|_| true).into_iter().take(2);
-        let most: Vec<_> = statuses.map(|entry| (entry.status, entry.method)).collect();
-        (!most.is_empty()).then(|| Errors::MostFrequent(most).into())
+        let statuses = self
+            .statuses
+            .statuses(|_| true)
+            .into_iter()
+            .take(LISTED_STATUSES_MAX);
+        let most_common: Vec<_> = statuses.map(|entry| (entry.status, entry.method)).collect();
+        (!most_common.is_empty()).then(|| Errors::MostFrequent(most_common).into())
     }
 
     /// Reports a canary instance that is a confirmed outlier.
     pub(super) fn report_faulty_instance(&self, context: &Context<'_>) -> Option<Assessment> {
-        let (id, PeerComparison { own, others }) = self.outliers.canary.confirmed().next()?;
+        let (id, comparison) = self.outliers.canary.confirmed().next()?;
         let instance = context
             .ready
             .canary
@@ -100,16 +106,17 @@ impl Counts {
             fault: self.fault,
             instance: id.clone(),
             zone: instance.zone().as_str().to_owned(),
-            own: own.mean()?,
-            others: others.mean()?,
+            instance_rate: comparison.instance.mean()?,
+            peer_rate: comparison.peers.mean()?,
         };
         let mut assessment = Assessment::new(Classification::Suspected, finding);
 
-        let tolerated = self.state.all.step.threshold().unwrap_or(0.0) * others.requests;
+        let peers = comparison.peers;
+        let tolerated = self.state.all.step.threshold().unwrap_or(0.0) * peers.requests;
         // Only suggest a drain if the other instances have enough traffic and look healthy. Some of
         // their errors may have been excluded as cold-start errors, so add two to their count.
-        if others.requests >= PEER_REQUESTS_MIN
-            && !significantly_exceeds(others.total + 2.0, tolerated)
+        if peers.requests >= PEER_REQUESTS_MIN
+            && !significantly_exceeds(peers.total + 2.0, tolerated)
         {
             assessment.add_finding(Finding::SuggestDrain(id.clone()));
         }

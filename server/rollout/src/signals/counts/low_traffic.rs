@@ -39,10 +39,10 @@ pub(in crate::signals) fn too_few_requests(
     // A completely broken release's first errors are excluded as cold-start errors, so require more
     // requests after the last excluded error. Report `Inconclusive` rather than `TooFewRequests`,
     // so that `--if-no-data continue` can't skip this check.
-    let later_requests = context.requests_since_cold_start_failure;
-    if context.cold_start_failures > 0 && (later_requests as f64) < REQUESTS_MIN {
+    let later_requests = context.requests_since_cold_start_error;
+    if context.cold_start_errors > 0 && (later_requests as f64) < REQUESTS_MIN {
         let finding = NoData::TooFewSinceColdStart {
-            failures: context.cold_start_failures,
+            failures: context.cold_start_errors,
             requests: later_requests,
             needed: REQUESTS_MIN,
         };

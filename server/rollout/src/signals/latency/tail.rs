@@ -66,41 +66,54 @@ impl Tails {
                     quantity: Quantity::Percentile(name),
                     ..rule.clone()
                 };
-                let compare = |excluded: f64| {
-                    let now = context.clock.seen;
-                    let ranks = Sides::new(rank - excluded, rank);
-                    rule.compare(
-                        context,
-                        &Percentile {
-                            tails: self,
-                            now,
-                            ranks,
-                        },
-                    )
-                };
-
-                let overall = compare(0.0)?;
-                if !overall.metric.exceeds_threshold {
-                    return Some(overall);
-                }
-
-                let unweighted = Sides::from_fn(|side| {
-                    let sum: Load = self.window.iter().map(|(_, loads)| &loads[side]).sum();
-                    sum.mean_latency().map(millis)
-                });
-                let unweighted = unweighted.both()?;
-                let means = means()?;
-                let added = unweighted.canary - unweighted.control * means.canary / means.control;
-                let excluded = (added / (overall.metric.threshold() - unweighted.control)).max(0.0);
-                let mut rest = compare(excluded)?;
-                if !rest.metric.exceeds_threshold {
-                    rest.caveat = Some(Caveat::RequestMix);
-                }
-
-                // Report the unadjusted percentile so that it matches the operator's dashboards.
-                rest.metric = overall.metric;
-                Some(rest)
+                self.compare_percentile(context, &rule, rank, &means)
             })
+    }
+
+    /// Compares the percentile at `rank`, from 0 to 1. See [`Self::compare`].
+    fn compare_percentile(
+        &self,
+        context: &Context<'_>,
+        rule: &Rule,
+        rank: f64,
+        means: &impl Fn() -> Option<Sides<f64>>,
+    ) -> Option<MeanComparison> {
+        let compare = |excluded_fraction: f64| {
+            let now = context.clock.seen;
+            let ranks = Sides::new(rank - excluded_fraction, rank);
+            rule.compare(
+                context,
+                &Percentile {
+                    tails: self,
+                    now,
+                    ranks,
+                },
+            )
+        };
+
+        let overall = compare(0.0)?;
+        if !overall.metric.exceeds_threshold {
+            return Some(overall);
+        }
+
+        let unweighted = Sides::from_fn(|side| {
+            let sum: Load = self.window.iter().map(|(_, loads)| &loads[side]).sum();
+            sum.mean_latency().map(millis)
+        });
+        let unweighted = unweighted.both()?;
+        let means = means()?;
+        let added_latency = unweighted.canary - unweighted.control * means.canary / means.control;
+        let excluded_fraction =
+            (added_latency / (overall.metric.threshold() - unweighted.control)).max(0.0);
+
+        let mut adjusted = compare(excluded_fraction)?;
+        if !adjusted.metric.exceeds_threshold {
+            adjusted.caveat = Some(Caveat::RequestMix);
+        }
+
+        // Report the unadjusted percentile so that it matches the operator's dashboards.
+        adjusted.metric = overall.metric;
+        Some(adjusted)
     }
 }
 
@@ -125,12 +138,12 @@ impl Measurements for Percentile<'_> {
     /// too few requests to compute a percentile from.
     fn observations(&self, threshold: f64) -> Vec<Sides<f64>> {
         let threshold = Duration::from_micros((threshold * 1e3) as u64);
-        let beyond = |load: &Load| {
+        let slow_fraction = |load: &Load| {
             load.latencies.requests_at_or_above(threshold) as f64 / load.latencies.requests() as f64
         };
         let window = self.tails.window.iter();
         window
-            .map(|(_, loads)| loads.as_ref().map(beyond))
+            .map(|(_, loads)| loads.as_ref().map(slow_fraction))
             .collect()
     }
 }

@@ -5,7 +5,6 @@ use crate::assessment::{Assessment, Classification};
 use crate::finding::{Finding, NoData, Response};
 use crate::sides::Sides;
 use crate::signals::RESPONSES;
-use crate::statistics::outliers::PeerComparison;
 
 impl Responses {
     pub(super) fn report_missing_feature(
@@ -25,19 +24,23 @@ impl Responses {
         };
         let mut assessment = Assessment::new(classification, finding);
 
-        let others: Vec<String> = self
+        let also_missing: Vec<String> = self
             .ranked_features()
             .into_iter()
-            .filter(|other| {
-                (other.method, other.status) == (method, missing_feature.status)
-                    && other.name != name
-                    && other.count.step.excess() > 0.0
+            .filter(|feature| {
+                (feature.method, feature.status) == (method, missing_feature.status)
+                    && feature.name != name
+                    && feature.count.step.excess() > 0.0
             })
-            .map(|other| other.name.to_owned())
+            .map(|feature| feature.name.to_owned())
             .collect();
-        let ignored = if others.is_empty() { name } else { method };
-        if !others.is_empty() {
-            assessment.add_finding(Response::AlsoMissing(others));
+        let ignored = if also_missing.is_empty() {
+            name
+        } else {
+            method
+        };
+        if !also_missing.is_empty() {
+            assessment.add_finding(Response::AlsoMissing(also_missing));
             if is_field(name) {
                 assessment.add_finding(Response::MayBeErrors);
             }
@@ -73,30 +76,31 @@ impl Responses {
         };
         let mut assessment = Assessment::new(Classification::Pass, compared);
 
-        let missed: Vec<String> = self
+        let unsampled: Vec<String> = self
             .methods
             .iter()
             .filter(|(_, has_sample)| !**has_sample)
             .map(|(name, _)| name.clone())
             .collect();
-        if !missed.is_empty() {
-            assessment.add_finding(Response::NotSampled(missed));
+        if !unsampled.is_empty() {
+            assessment.add_finding(Response::NotSampled(unsampled));
         }
         assessment
     }
 
     /// Reports a canary instance that omits features significantly more often than its peers.
     pub(super) fn report_faulty_instance(&self) -> Option<Assessment> {
-        let (id, PeerComparison { own, others }) = self.outliers.confirmed().next()?;
+        let (id, comparison) = self.outliers.confirmed().next()?;
         let ranked = self.ranked_features().into_iter();
-        let most = ranked.max_by(|a, b| a.count.step.excess().total_cmp(&b.count.step.excess()))?;
+        let worst_feature =
+            ranked.max_by(|a, b| a.count.step.excess().total_cmp(&b.count.step.excess()))?;
 
         let finding = Response::MissingOnInstance {
             instance: id.clone(),
-            method: most.method.to_owned(),
-            feature: most.name.to_owned(),
-            own: own.mean()?,
-            others: others.mean()?,
+            method: worst_feature.method.to_owned(),
+            feature: worst_feature.name.to_owned(),
+            instance_rate: comparison.instance.mean()?,
+            peer_rate: comparison.peers.mean()?,
         };
         let mut assessment = Assessment::new(Classification::Suspected, finding);
         assessment.add_finding(Finding::SuggestDrain(id.clone()));

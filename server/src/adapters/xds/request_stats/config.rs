@@ -21,6 +21,9 @@ const CANCEL_WAITS_MS: [u64; 10] = [
     100, 200, 400, 900, 1_900, 5_000, 9_000, 19_000, 30_000, 120_000,
 ];
 
+/// Allowance for Envoy's timers, which can fire early.
+const TIMER_SLACK_MS: u64 = 100;
+
 const METHOD_AND_SET: &str = "%DYNAMIC_METADATA(trimtab:method)%";
 const INSTANCE: &str = "%CEL(upstream.locality.sub_zone)%";
 
@@ -146,24 +149,9 @@ pub(in crate::adapters::xds) fn filter(edge: &EdgeConfig) -> Value {
 
 /// Builds the access loggers for a connection manager, which must flush them once per second.
 pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
-    let [ended, open] = ["DownstreamEnd", "DownstreamPeriodic"]
-        .map(|kind| json!({ "log_type_filter": { "types": [kind] } }));
-    let any_code = |codes: &[(&str, u64)]| {
-        let filters: Vec<Value> = codes
-            .iter()
-            .map(|(op, code)| comparison_filter("status_code_filter", op, *code))
-            .collect();
-        json!({ "or_filter": { "filters": filters } })
-    };
-    // Interim responses, such as 103 Early Hints, don't count as a response.
-    let has_response = any_code(&[("GE", 200), ("EQ", 101)]);
-    let no_response = any_code(&[("LE", 100), ("EQ", 102), ("EQ", 103), ("EQ", 104)]);
-
-    let by_method = format!("{METHOD_AND_SET}|||{STATUS}|{TARGET}");
-    let by_wait = |name, wait: &str| {
-        let key = format!("{METHOD_AND_SET}|{INSTANCE}|{IS_SENT}+{wait}||||{TARGET}");
-        json!({ "counters": [stat(name, &key, None)] })
-    };
+    let ended = ended_filter();
+    let in_flight = in_flight_filter();
+    let has_response = has_response_filter();
 
     let latency = latency_format();
     // A route only has a name if it enables the Lua filter. Export the route name so that the
@@ -177,6 +165,7 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
         stat("instance_micros", &by_instance, Some(&latency)),
     ] });
 
+    let by_method = format!("{METHOD_AND_SET}|||{STATUS}|{TARGET}");
     let methods = json!({ "counters": [
         stat("method_requests", &by_method, None),
         stat("method_micros", &by_method, Some(&latency)),
@@ -197,46 +186,93 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
             methods,
         ),
         logger(&[&ended, &metadata_key_filter("sample")], samples),
-        logger(&[&open], long_requests),
+        logger(&[&in_flight], long_requests),
         logger(
-            &[&ended, &no_response],
-            by_wait("cancelled", &cancel_wait_format()),
+            &[&ended, &no_response_filter()],
+            wait_counter("cancelled", &cancel_wait_format()),
         ),
     ];
 
     if edge.namespace.is_some() {
-        let by_origin =
-            format!("||%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%|{STATUS}|{TARGET}");
-        let sampled = json!({ "runtime_filter": {
-            "runtime_key": "trimtab.origin_sample",
-            "percent_sampled": { "numerator": 100 / ORIGIN_SAMPLE_ONE_IN },
-            "use_independent_randomness": true,
-        } });
-        let successes = json!({ "counters": [
-            stat("origin_successes", &by_origin, None),
-            stat("origin_micros", &by_origin, Some(&latency)),
-        ] });
-        let others = json!({ "counters": [stat("origin_others", &by_origin, None)] });
-        loggers.push(logger(&[&ended, &sampled, &has_response], successes));
-        loggers.push(logger(
-            &[&ended, &per_instance_filter(), &has_response],
-            others,
-        ));
+        loggers.extend(origin_loggers());
     }
-
-    for millis in LIMITS_SECONDS.map(|seconds| seconds * 1_000) {
-        // Envoy logs in-flight requests once per second, so matching a one-second range of
-        // durations counts each request once. The range starts 100 ms before the threshold because
-        // Envoy's timers can fire early.
-        let [window_start, window_end] = [("GE", millis - 100), ("LE", millis + 899)]
-            .map(|(op, ms)| comparison_filter("duration_filter", op, ms));
-        loggers.push(logger(
-            &[&open, &no_response, &window_start, &window_end],
-            by_wait("waiting", &millis.to_string()),
-        ));
-    }
-
+    loggers.extend(LIMITS_SECONDS.map(waiting_logger));
     loggers
+}
+
+/// Builds the loggers that attribute a gateway's requests to their source Pod.
+fn origin_loggers() -> [Value; 2] {
+    let latency = latency_format();
+    let by_origin = format!("||%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%|{STATUS}|{TARGET}");
+    let sampled = json!({ "runtime_filter": {
+        "runtime_key": "trimtab.origin_sample",
+        "percent_sampled": { "numerator": 100 / ORIGIN_SAMPLE_ONE_IN },
+        "use_independent_randomness": true,
+    } });
+    let successes = json!({ "counters": [
+        stat("origin_successes", &by_origin, None),
+        stat("origin_micros", &by_origin, Some(&latency)),
+    ] });
+    let others = json!({ "counters": [stat("origin_others", &by_origin, None)] });
+
+    let ended = ended_filter();
+    let has_response = has_response_filter();
+    [
+        logger(&[&ended, &sampled, &has_response], successes),
+        logger(&[&ended, &per_instance_filter(), &has_response], others),
+    ]
+}
+
+/// Builds the logger that counts requests still waiting for a response after `seconds`.
+fn waiting_logger(seconds: u64) -> Value {
+    let threshold_ms = seconds * 1_000;
+
+    // Envoy logs in-flight requests once per second, so matching a one-second range of durations
+    // counts each request once.
+    let first_ms = threshold_ms - TIMER_SLACK_MS;
+    let last_ms = first_ms + 999;
+
+    logger(
+        &[
+            &in_flight_filter(),
+            &no_response_filter(),
+            &comparison_filter("duration_filter", "GE", first_ms),
+            &comparison_filter("duration_filter", "LE", last_ms),
+        ],
+        wait_counter("waiting", &threshold_ms.to_string()),
+    )
+}
+
+/// Builds a counter for requests without a response, keyed by how long they waited.
+fn wait_counter(name: &str, wait: &str) -> Value {
+    let key = format!("{METHOD_AND_SET}|{INSTANCE}|{IS_SENT}+{wait}||||{TARGET}");
+    json!({ "counters": [stat(name, &key, None)] })
+}
+
+fn ended_filter() -> Value {
+    json!({ "log_type_filter": { "types": ["DownstreamEnd"] } })
+}
+
+fn in_flight_filter() -> Value {
+    json!({ "log_type_filter": { "types": ["DownstreamPeriodic"] } })
+}
+
+/// Builds a log filter that matches requests with a final response. Interim responses, such as 103
+/// Early Hints, don't count.
+fn has_response_filter() -> Value {
+    any_status_filter(&[("GE", 200), ("EQ", 101)])
+}
+
+fn no_response_filter() -> Value {
+    any_status_filter(&[("LE", 100), ("EQ", 102), ("EQ", 103), ("EQ", 104)])
+}
+
+fn any_status_filter(comparisons: &[(&str, u64)]) -> Value {
+    let filters: Vec<Value> = comparisons
+        .iter()
+        .map(|(op, code)| comparison_filter("status_code_filter", op, *code))
+        .collect();
+    json!({ "or_filter": { "filters": filters } })
 }
 
 /// Builds a log filter that matches requests for which the Lua filter set `key`.

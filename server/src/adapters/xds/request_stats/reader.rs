@@ -48,7 +48,7 @@ struct Key<'a> {
 pub(in crate::adapters::xds) fn read(
     now: Duration,
     export: &ExportMetricsServiceRequest,
-    hangs: &mut HangLimits,
+    hang_limits: &mut HangLimits,
     latest: impl Fn(&ServiceName) -> Arc<Published>,
 ) -> Report {
     let metrics = export
@@ -67,16 +67,16 @@ pub(in crate::adapters::xds) fn read(
     {
         if let Some(key) = Key::parse(&point.attributes)
             && let Some(target) = Target::find(key.cluster, key.group, &latest)
-            && let Some(timed) = parse_latencies(point)
+            && let Some(timings) = parse_latencies(point)
         {
             if key.status.outcome() == Outcome::Success {
-                hangs.latencies_mut(target.service()).add_responses(
+                hang_limits.latencies_mut(target.service()).add_responses(
                     now,
                     &target.group,
-                    &timed.latencies,
+                    &timings.latencies,
                 );
             }
-            record_histogram(&mut report, &key, &target, timed);
+            record_histogram(&mut report, &key, &target, timings);
         }
     }
 
@@ -88,7 +88,7 @@ pub(in crate::adapters::xds) fn read(
                 && let Some(target) = targets
                     .entry((key.cluster, key.group))
                     .or_insert_with(|| Target::find(key.cluster, key.group, &latest))
-                && let Some(status) = status_to_record(now, hangs, &metric.name, &key, target)
+                && let Some(status) = status_to_record(now, hang_limits, &metric.name, &key, target)
             {
                 record_counter(
                     &mut report,
@@ -107,10 +107,11 @@ pub(in crate::adapters::xds) fn read(
 /// Returns the status to record for a series, or `None` to skip the series.
 ///
 /// A hanging request is counted while it's still in flight. Its later cancellation is skipped to
-/// avoid counting the request twice.
+/// avoid counting the request twice. In-flight requests are also recorded in `hang_limits`, which
+/// uses them to detect long polling.
 fn status_to_record(
     now: Duration,
-    hangs: &mut HangLimits,
+    hang_limits: &mut HangLimits,
     metric: &str,
     key: &Key<'_>,
     target: &Target,
@@ -119,13 +120,15 @@ fn status_to_record(
     match (metric, key.wait()) {
         ("trimtab.waiting", wait) => {
             let wait = wait?;
-            hangs
+            hang_limits
                 .latencies_mut(service)
                 .record_pending_request(now, &target.group);
-            (wait == hangs.limit(service)).then_some(Status::TIMEOUT)
+            (wait == hang_limits.limit(service)).then_some(Status::TIMEOUT)
         }
-        ("trimtab.cancelled", Some(wait)) if hangs.latencies_mut(service).is_unusual_wait(wait) => {
-            (wait < hangs.limit(service)).then_some(Status::TIMEOUT)
+        ("trimtab.cancelled", Some(wait))
+            if hang_limits.latencies_mut(service).is_unusual_wait(wait) =>
+        {
+            (wait < hang_limits.limit(service)).then_some(Status::TIMEOUT)
         }
         ("trimtab.cancelled", _) => Some(Status::CANCELED),
         _ => Some(key.status),
@@ -133,16 +136,27 @@ fn status_to_record(
 }
 
 /// Records a data point from the latency histogram, which covers every request that got a response.
-fn record_histogram(report: &mut Report, key: &Key<'_>, target: &Target, timed: Load) {
+fn record_histogram(report: &mut Report, key: &Key<'_>, target: &Target, timings: Load) {
     let status = key.status;
-    let requests = timed.latencies.requests();
+    let requests = timings.latencies.requests();
 
     if status == Status::NO_INSTANCE {
         report.add_dropped(target, requests);
     } else {
-        let load = load_with_status(status, requests, status.is_overload());
+        let load = if status.is_overload() {
+            ambiguous_load(status, requests)
+        } else {
+            load_with_status(status, requests)
+        };
         let is_success = status.outcome() == Outcome::Success;
-        report.add_to_group(target, if is_success { load.merge(timed) } else { load });
+        report.add_to_group(
+            target,
+            if is_success {
+                load.merge(timings)
+            } else {
+                load
+            },
+        );
     }
 
     // `extra` holds the route name. Skip named routes here, because they run the Lua filter and
@@ -150,7 +164,7 @@ fn record_histogram(report: &mut Report, key: &Key<'_>, target: &Target, timed: 
     if key.extra.is_empty() {
         let sums = Sums {
             requests,
-            micros: timed.latency_total.as_micros() as u64,
+            micros: timings.latency_total.as_micros() as u64,
             ..Sums::default()
         };
         report.add_row(target, method::OTHER, key.row(sums));
@@ -164,12 +178,7 @@ fn record_counter(report: &mut Report, metric: &str, key: &Key<'_>, target: &Tar
     match metric {
         "trimtab.open" => return report.add_in_flight(target, value),
         "trimtab.instance_requests" if status != Status::NO_INSTANCE => {
-            let is_ambiguous = false;
-            return report.add_to_instance(
-                target,
-                key.sub_zone,
-                load_with_status(status, value, is_ambiguous),
-            );
+            return report.add_to_instance(target, key.sub_zone, load_with_status(status, value));
         }
         "trimtab.instance_micros" if status.outcome() == Outcome::Success => {
             return report.add_instance_latency(target, key.sub_zone, Duration::from_micros(value));
@@ -179,12 +188,7 @@ fn record_counter(report: &mut Report, metric: &str, key: &Key<'_>, target: &Tar
         }
         "trimtab.samples" => return report.add_samples(target, key.sample_key(), value),
         "trimtab.cancelled" | "trimtab.waiting" => {
-            let is_ambiguous = true;
-            report.add_requests(
-                target,
-                key.sub_zone,
-                load_with_status(status, value, is_ambiguous),
-            );
+            report.add_requests(target, key.sub_zone, ambiguous_load(status, value));
             sums.requests = value;
         }
         "trimtab.method_requests" => sums.requests = value,
@@ -208,12 +212,15 @@ fn record_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Targ
     };
 
     let estimate = value.saturating_mul(ORIGIN_SAMPLE_ONE_IN);
-    let requests = match (metric, key.status.outcome() == Outcome::Success) {
-        ("trimtab.origin_successes", true) => Requests::from_successes(estimate, Duration::ZERO),
-        ("trimtab.origin_micros", true) => {
+    let is_success = key.status.outcome() == Outcome::Success;
+    let requests = match metric {
+        "trimtab.origin_successes" if is_success => {
+            Requests::from_successes(estimate, Duration::ZERO)
+        }
+        "trimtab.origin_micros" if is_success => {
             Requests::from_successes(0, Duration::from_micros(estimate))
         }
-        ("trimtab.origin_others", false) => {
+        "trimtab.origin_others" if !is_success => {
             Requests::from_load(&Load::from_status(key.status, value))
         }
         _ => return,
@@ -227,14 +234,20 @@ fn record_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Targ
 }
 
 /// Builds the load for `requests` requests with the same status.
-///
-/// `is_ambiguous` marks failures that a healthy instance can also produce, such as when callers
-/// exceed a rate limit or abandon a long poll.
-fn load_with_status(status: Status, requests: u64, is_ambiguous: bool) -> Load {
-    let load = Load::from_status(status, requests);
+fn load_with_status(status: Status, requests: u64) -> Load {
     Load {
-        ambiguous_errors: if is_ambiguous { load.errors } else { 0 },
+        ambiguous_errors: 0,
         last_request_age: Some(Duration::ZERO),
+        ..Load::from_status(status, requests)
+    }
+}
+
+/// Like [`load_with_status`], for failures that a healthy instance can also produce, such as when
+/// callers exceed a rate limit or abandon a long poll.
+fn ambiguous_load(status: Status, requests: u64) -> Load {
+    let load = load_with_status(status, requests);
+    Load {
+        ambiguous_errors: load.errors,
         ..load
     }
 }
@@ -315,7 +328,8 @@ impl Key<'_> {
 ///
 /// `flags` is a comma-separated list, or `-` if there are none.
 fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
-    let has = |wanted: &[&str]| flags != "-" && flags.split(',').any(|flag| wanted.contains(&flag));
+    let has_any_flag =
+        |wanted: &[&str]| flags != "-" && flags.split(',').any(|flag| wanted.contains(&flag));
     let (number, _sent) = grpc_field.rsplit_once('=').unwrap_or_default();
     let grpc = number.trim_start_matches('=').parse().ok();
     let status = match grpc {
@@ -329,11 +343,11 @@ fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
         // Either side may close a WebSocket, so reset flags after an upgrade don't indicate a
         // failure.
         _ if code == 101 => status,
-        Outcome::Failure if has(UNREACHABLE_FLAGS) => Status::NO_INSTANCE,
-        _ if has(&["UT"]) => Status::TIMEOUT,
-        _ if is_unfinished && has(UPSTREAM_RESET_FLAGS) => Status::BROKEN,
-        Outcome::Failure if has(UPSTREAM_RESET_FLAGS) => Status::RESET,
-        _ if is_unfinished && has(DOWNSTREAM_RESET_FLAGS) => Status::STREAM_CLOSED,
+        Outcome::Failure if has_any_flag(UNREACHABLE_FLAGS) => Status::NO_INSTANCE,
+        _ if has_any_flag(&["UT"]) => Status::TIMEOUT,
+        _ if is_unfinished && has_any_flag(UPSTREAM_RESET_FLAGS) => Status::BROKEN,
+        Outcome::Failure if has_any_flag(UPSTREAM_RESET_FLAGS) => Status::RESET,
+        _ if is_unfinished && has_any_flag(DOWNSTREAM_RESET_FLAGS) => Status::STREAM_CLOSED,
         // A gRPC request got a non-gRPC response. Anyone can cause this by sending gRPC to a web
         // page, so don't blame the instance.
         _ if code == 200 && grpc_field == "2=" => Status::CLIENT_ERROR,

@@ -15,6 +15,7 @@ use crate::adapters::xds::names::{self, Type};
 use crate::adapters::xds::upstream_tls::{self, CertificateSource};
 use crate::adapters::xds::user_agent::UserAgent;
 
+const PROTOCOL_OPTIONS_NAME: &str = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
 const PROTOCOL_OPTIONS: &str =
     "type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
 
@@ -47,12 +48,10 @@ pub fn cluster(
     let identity = names::tls_identity(name);
     let tls = identity.as_deref().zip(certificates);
 
-    let protocols = http_options::upstream(names::protocol(name));
-    let protocols = prost_types::Any {
+    let protocol_options = prost_types::Any {
         type_url: PROTOCOL_OPTIONS.to_owned(),
-        value: protocols.encode_to_vec(),
+        value: http_options::upstream(names::protocol(name)).encode_to_vec(),
     };
-    let options = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions".to_owned();
 
     // Raise the default circuit breaker limits, which allow only 1,024 in-flight requests and, in
     // Envoy, 3 concurrent retries.
@@ -85,7 +84,10 @@ pub fn cluster(
             common_lb_config: Some(CommonLbConfig {
                 healthy_panic_threshold: Some(Percent { value: 1.0 }),
             }),
-            typed_extension_protocol_options: BTreeMap::from([(options, protocols)]),
+            typed_extension_protocol_options: BTreeMap::from([(
+                PROTOCOL_OPTIONS_NAME.to_owned(),
+                protocol_options,
+            )]),
             // Enables load reporting in gRPC clients.
             lrs_server: Some(ConfigSource {
                 resource_api_version: ApiVersion::V3.into(),

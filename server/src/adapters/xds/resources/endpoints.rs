@@ -28,7 +28,7 @@ pub struct Member<'a> {
     pub id: Option<&'a str>,
     /// Whether to put the group name in the endpoint's hostname field. That field is the cheapest
     /// way for Envoy to report which group served a request.
-    pub has_host_name: bool,
+    pub has_hostname: bool,
     pub zone: &'a str,
     pub capacity: u32,
     /// The current slow-start step, or `None` if the instance is at full weight.
@@ -61,19 +61,23 @@ pub enum Weighting {
 pub fn endpoints(cluster: &str, tiers: &[Vec<Member<'_>>], weighting: Weighting) -> Resource {
     // gRPC rejects duplicate addresses and gaps in priorities, so deduplicate addresses and skip
     // empty tiers.
-    let mut seen = BTreeSet::new();
+    let mut added_addresses = BTreeSet::new();
     let mut endpoints = Vec::new();
     let mut priority = 0;
     for tier in tiers {
         let mut localities: BTreeMap<LocalityKey<'_>, Vec<&Member<'_>>> = BTreeMap::new();
-        for member in tier.iter().filter(|member| seen.insert(member.address)) {
+        for member in tier {
+            if !added_addresses.insert(member.address) {
+                continue;
+            }
             let key = LocalityKey::new(member, weighting);
             localities.entry(key).or_default().push(member);
         }
 
         if !localities.is_empty() {
-            let build = |(key, members): (_, Vec<_>)| locality(key, &members, priority, weighting);
-            endpoints.extend(localities.into_iter().map(build));
+            for (key, members) in localities {
+                endpoints.push(locality(key, &members, priority, weighting));
+            }
             priority += 1;
         }
     }
@@ -109,7 +113,10 @@ struct LocalityKey<'a> {
 enum Members<'a> {
     All,
     /// Instances with the same capacity and slow-start step.
-    Equal(u32, Option<u32>),
+    Equal {
+        capacity: u32,
+        step: Option<u32>,
+    },
     Instance(&'a str),
 }
 
@@ -118,7 +125,8 @@ impl<'a> LocalityKey<'a> {
         let (zone, members) = match (member.id, weighting) {
             (Some(id), _) => (member.zone, Members::Instance(id)),
             (None, Weighting::Either) => {
-                (member.zone, Members::Equal(member.capacity, member.step))
+                let Member { capacity, step, .. } = *member;
+                (member.zone, Members::Equal { capacity, step })
             }
             (None, Weighting::Product) => ("", Members::All),
         };
@@ -132,8 +140,14 @@ impl<'a> LocalityKey<'a> {
     fn sub_zone(self) -> String {
         match self.members {
             Members::All => "all".to_owned(),
-            Members::Equal(capacity, None) => format!("capacity-{capacity}"),
-            Members::Equal(capacity, Some(step)) => format!("capacity-{capacity}-step-{step}"),
+            Members::Equal {
+                capacity,
+                step: None,
+            } => format!("capacity-{capacity}"),
+            Members::Equal {
+                capacity,
+                step: Some(step),
+            } => format!("capacity-{capacity}-step-{step}"),
             Members::Instance(id) => names::sub_zone(id),
         }
     }
@@ -145,10 +159,10 @@ fn locality(
     priority: u32,
     weighting: Weighting,
 ) -> LocalityLbEndpoints {
-    let is_all = key.members == Members::All;
-    let has_endpoint_weights = is_all || weighting == Weighting::Either;
+    let is_whole_group = key.members == Members::All;
+    let has_endpoint_weights = is_whole_group || weighting == Weighting::Either;
     let endpoints = members.iter().map(|member| {
-        let hostname = if member.has_host_name {
+        let hostname = if member.has_hostname {
             member.group
         } else {
             ""
@@ -168,7 +182,7 @@ fn locality(
         }
     });
 
-    let sum = members
+    let total_weight = members
         .iter()
         .map(|member| member.weight)
         .fold(0, u32::saturating_add);
@@ -182,7 +196,7 @@ fn locality(
             sub_zone: key.sub_zone(),
         }),
         lb_endpoints: endpoints.collect(),
-        load_balancing_weight: Some(if is_all { 1 } else { sum }),
+        load_balancing_weight: Some(if is_whole_group { 1 } else { total_weight }),
         priority,
     }
 }

@@ -131,7 +131,7 @@ fn service_host(host: Host<'_>) -> VirtualHost {
 }
 
 fn public_host(host: Host<'_>, edge: &EdgeConfig) -> VirtualHost {
-    let mut service = with_settings(service_host(host), host, edge);
+    let mut service = apply_edge_settings(service_host(host), host, edge);
     let names = edge
         .hosts
         .iter()
@@ -140,7 +140,12 @@ fn public_host(host: Host<'_>, edge: &EdgeConfig) -> VirtualHost {
     service
 }
 
-fn with_settings(mut virtual_host: VirtualHost, host: Host<'_>, edge: &EdgeConfig) -> VirtualHost {
+/// Applies an Envoy's response timeout and request statistics settings to a virtual host.
+fn apply_edge_settings(
+    mut virtual_host: VirtualHost,
+    host: Host<'_>,
+    edge: &EdgeConfig,
+) -> VirtualHost {
     let timeout = edge
         .response_timeouts
         .get(host.service)
@@ -164,7 +169,7 @@ fn with_settings(mut virtual_host: VirtualHost, host: Host<'_>, edge: &EdgeConfi
 fn group_hosts(host: Host<'_>, edge: &EdgeConfig) -> impl Iterator<Item = VirtualHost> {
     host.routing.group_names.iter().map(move |(name, split)| {
         let route = forwarding_route(matchers::any_request(), split);
-        with_settings(virtual_host(name.as_str(), vec![route]), host, edge)
+        apply_edge_settings(virtual_host(name.as_str(), vec![route]), host, edge)
     })
 }
 
@@ -182,22 +187,14 @@ fn envoy_route_config(
     mut hosts: Vec<VirtualHost>,
     edge: &EdgeConfig,
 ) -> RouteConfiguration {
-    let has_looped = HeaderMatchSpecifier::StringMatch(StringMatcher {
-        contains: "1".repeat(HOPS_MAX),
-        ..StringMatcher::default()
-    });
-    let has_looped = matchers::header(HOP_HEADER, has_looped);
-    let loop_breaker = direct_response(
-        has_looped,
-        StatusCode::LOOP_DETECTED,
-        "routing loop detected: too many proxies\n",
-    );
+    let loop_breaker = reject_loops();
 
     // Remove duplicate domains, which Envoy would reject. Duplicates can occur when one Envoy
     // routes to both `a` and `v2.a`.
-    let mut seen = BTreeSet::new();
+    let mut claimed_domains = BTreeSet::new();
     for host in &mut hosts {
-        host.domains.retain(|domain| seen.insert(domain.clone()));
+        host.domains
+            .retain(|domain| claimed_domains.insert(domain.clone()));
         host.routes.insert(0, loop_breaker.clone());
     }
     hosts.retain(|host| !host.domains.is_empty());
@@ -230,6 +227,19 @@ fn envoy_route_config(
         ignore_port_in_host_matching: true,
         typed_per_filter_config: edge.sticky.iter().map(sticky::script).collect(),
     }
+}
+
+/// Builds a route that rejects requests that have passed through [`HOPS_MAX`] Envoys.
+fn reject_loops() -> Route {
+    let too_many_hops = HeaderMatchSpecifier::StringMatch(StringMatcher {
+        contains: "1".repeat(HOPS_MAX),
+        ..StringMatcher::default()
+    });
+    direct_response(
+        matchers::header(HOP_HEADER, too_many_hops),
+        StatusCode::LOOP_DETECTED,
+        "routing loop detected: too many proxies\n",
+    )
 }
 
 fn direct_response(matcher: RouteMatch, status: StatusCode, reason: &str) -> Route {

@@ -40,10 +40,7 @@ impl Stream {
                 // because Envoy stops reporting in-flight requests for removed clusters.
                 let is_needed = |name: &&String| {
                     names::routed_by(name) == RoutedBy::Weight
-                        || state
-                            .snapshot
-                            .as_ref()
-                            .is_some_and(|snapshot| snapshot.routes_to(name))
+                        || state.routes_to(name)
                         || self.subscription(Type::Endpoints).names.contains(*name)
                         || subscription.was_sent(name)
                 };
@@ -82,28 +79,33 @@ impl Stream {
             Some((sent, &*endpoints.resource))
         });
 
-        let is_named = self.subscription(Type::Cluster).names.contains(name);
-        let is_routed = state
-            .snapshot
-            .as_ref()
-            .is_some_and(|snapshot| snapshot.routes_to(name));
-        let retained = state.retained.get(name).map(|retained| &retained.resource);
+        if let Some((sent, resource)) = offered
+            && sent.is_callable
+        {
+            return Content::Known(sent, resource.clone());
+        }
 
-        match (offered, retained) {
-            (Some((sent, resource)), _) if sent.is_callable => {
-                Content::Known(sent, resource.clone())
-            }
-            // Retained clusters keep their last endpoints. If those came from a previous stream,
-            // send nothing so that the client keeps its copy.
-            (_, Some(Some(retained))) => content_without_revision(Resource::clone(retained)),
-            (_, Some(None)) => Content::Unchanged,
-            // Only an older route uses this cluster. The client will drop the cluster after
-            // accepting the new route.
-            _ if is_named && !is_routed => Content::Unchanged,
-            (Some((sent, resource)), None) => Content::Known(sent, resource.clone()),
+        // Retained clusters keep their last endpoints. If those came from a previous stream, send
+        // nothing so that the client keeps its copy.
+        if let Some(retained) = state.retained.get(name) {
+            return match &retained.resource {
+                Some(resource) => content_without_revision(Resource::clone(resource)),
+                None => Content::Unchanged,
+            };
+        }
+
+        // If only an older route uses this cluster, the client will drop it after accepting the
+        // new route.
+        let is_subscribed = self.subscription(Type::Cluster).names.contains(name);
+        if is_subscribed && !state.routes_to(name) {
+            return Content::Unchanged;
+        }
+
+        match offered {
+            Some((sent, resource)) => Content::Known(sent, resource.clone()),
             // The cluster is unknown. Send an empty endpoint list, or Envoy would keep waiting for
             // endpoints until its timeout.
-            (None, None) => {
+            None => {
                 let empty = resources::no_endpoints(name);
                 let sent = SentVersion {
                     version: empty.version,

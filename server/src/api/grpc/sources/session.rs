@@ -8,7 +8,9 @@ use tonic::{Status, Streaming};
 use tracing::debug;
 use trimtab_proto::v1::sync_request::Request;
 use trimtab_proto::v1::sync_response::Response;
-use trimtab_proto::v1::{KnownService, SyncOpen, SyncRequest, SyncResponse, SyncState};
+use trimtab_proto::v1::{
+    KnownService, SyncHeartbeat, SyncOpen, SyncRequest, SyncResponse, SyncState,
+};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::printable::{sanitize_client_name, shortened};
 use trimtab_registry::revision::Revision;
@@ -18,8 +20,8 @@ use crate::api::Components;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::errors::from_invalid;
-use crate::instances::sources::StreamKey;
 use crate::instances::sources::writer::{SourceWriter, close_status};
+use crate::instances::sources::{StreamKey, StreamRole};
 
 const PROBLEM_BYTES_MAX: usize = 512;
 
@@ -41,9 +43,9 @@ pub(super) struct Session {
     key: Option<StreamKey>,
     responses: VecDeque<Response>,
     /// The state last sent for each service.
-    known: BTreeMap<ServiceName, SentState>,
-    /// The registry revision at which `known` was last refreshed.
-    known_revision: Revision,
+    sent_states: BTreeMap<ServiceName, SentState>,
+    /// The registry revision at which `sent_states` was last refreshed.
+    sent_revision: Revision,
 }
 
 impl Drop for Session {
@@ -66,8 +68,8 @@ impl Session {
             requests,
             key: None,
             responses: VecDeque::new(),
-            known: BTreeMap::new(),
-            known_revision: Revision::default(),
+            sent_states: BTreeMap::new(),
+            sent_revision: Revision::default(),
         }
     }
 
@@ -108,30 +110,15 @@ impl Session {
         };
 
         let response = match request {
-            Some(Request::Heartbeat(heartbeat)) => {
-                let namespaces = heartbeat.namespaces.iter().filter_map(|(name, problem)| {
-                    Some((name.parse().ok()?, shortened(problem, PROBLEM_BYTES_MAX)))
-                });
-                self.components.instances.sources.set_namespaces(
-                    Instant::now(),
-                    &key,
-                    namespaces.collect(),
-                );
-
-                let problem = shortened(&heartbeat.problem, PROBLEM_BYTES_MAX);
-                let active = self
-                    .components
-                    .instances
-                    .sources
-                    .heartbeat(Instant::now(), &key, problem)
-                    .map_err(|reason| close_status(&self.components.cluster, reason))?;
-                self.queue_known_services(&key.source);
-                self.state_response(active)
-            }
+            Some(Request::Heartbeat(heartbeat)) => self.handle_heartbeat(&key, &heartbeat)?,
             Some(Request::Instances(set)) => Response::Result(writer.write(set).await?),
             Some(Request::Services(services)) => {
                 writer.remove_others(services).await?;
-                self.state_response(true)
+                let cluster_id = self.components.cluster.raft.cluster_id();
+                Response::State(SyncState {
+                    active: true,
+                    cluster_id,
+                })
             }
             Some(Request::Open(_)) | None => {
                 let rule = "expected `heartbeat`, `instances` or `services` after `open`";
@@ -141,6 +128,30 @@ impl Session {
 
         self.responses.push_back(response);
         Ok(())
+    }
+
+    fn handle_heartbeat(
+        &mut self,
+        key: &StreamKey,
+        heartbeat: &SyncHeartbeat,
+    ) -> Result<Response, Status> {
+        let sources = &self.components.instances.sources;
+        let namespaces = heartbeat.namespaces.iter().filter_map(|(name, problem)| {
+            Some((name.parse().ok()?, shortened(problem, PROBLEM_BYTES_MAX)))
+        });
+        sources.set_namespaces(Instant::now(), key, namespaces.collect());
+
+        let problem = shortened(&heartbeat.problem, PROBLEM_BYTES_MAX);
+        let role = sources
+            .heartbeat(Instant::now(), key, problem)
+            .map_err(|reason| close_status(&self.components.cluster, reason))?;
+
+        self.queue_known_services(&key.source);
+        let cluster_id = self.components.cluster.raft.cluster_id();
+        Ok(Response::State(SyncState {
+            active: role == StreamRole::Active,
+            cluster_id,
+        }))
     }
 
     fn open(&mut self, open: &SyncOpen) -> Result<(), Status> {
@@ -165,11 +176,6 @@ impl Session {
         Ok(())
     }
 
-    fn state_response(&self, active: bool) -> Response {
-        let cluster_id = self.components.cluster.raft.cluster_id();
-        Response::State(SyncState { active, cluster_id })
-    }
-
     /// Queues a [`KnownService`] for each service that has changed.
     ///
     /// The source caches these messages and sends them back if the registry loses its data.
@@ -178,35 +184,35 @@ impl Session {
     fn queue_known_services(&mut self, source: &SourceName) {
         let registry = self.components.cluster.raft.registry();
         let revision = registry.applied().revision();
-        if self.known_revision == revision {
+        if self.sent_revision == revision {
             return;
         }
-        self.known_revision = revision;
+        self.sent_revision = revision;
 
-        let mut before = std::mem::take(&mut self.known);
+        let mut previous_states = std::mem::take(&mut self.sent_states);
         for service in registry.services() {
             let allowed = registry
                 .allowed_in(service.name())
                 .iter()
                 .filter(|from| from.source == *source);
             let retiring = service.groups().filter(|group| group.retiring);
-            let known = SentState {
+            let state = SentState {
                 route_revision: service.route_revision(),
                 namespaces: allowed.map(|from| from.namespace.to_string()).collect(),
                 retiring_groups: retiring.map(|group| group.name.to_string()).collect(),
             };
 
-            if before.remove(service.name()).as_ref() != Some(&known)
+            if previous_states.remove(service.name()).as_ref() != Some(&state)
                 && let Some(view) = service.view()
             {
                 let cluster = self.components.cluster.raft.cluster_id();
                 self.responses.push_back(Response::Known(KnownService {
                     route: Some(convert::known_route(cluster, &view)),
-                    namespaces: known.namespaces.clone(),
-                    retiring_groups: known.retiring_groups.clone(),
+                    namespaces: state.namespaces.clone(),
+                    retiring_groups: state.retiring_groups.clone(),
                 }));
             }
-            self.known.insert(service.name().clone(), known);
+            self.sent_states.insert(service.name().clone(), state);
         }
     }
 }

@@ -15,9 +15,10 @@ pub(super) fn register(registry: &mut Registry, uptime: Duration) {
     let resident = read_size("/proc/self/status".as_ref(), "VmRSS:");
     // Since Linux 6.2, this directory's size is the number of open file descriptors. Listing
     // 100,000 entries would be too slow.
-    let open = fs::metadata("/proc/self/fd")
+    let open_fds = fs::metadata("/proc/self/fd")
         .ok()
-        .map(|directory| directory.len());
+        .map(|directory| directory.len())
+        .filter(|count| *count > 0);
 
     for (name, help, value) in [
         (
@@ -33,7 +34,7 @@ pub(super) fn register(registry: &mut Registry, uptime: Duration) {
         (
             "open_fds",
             "Number of open file descriptors",
-            open.filter(|open| *open > 0).map(|open| open as f64),
+            open_fds.map(|count| count as f64),
         ),
     ] {
         if let Some(value) = value {
@@ -47,8 +48,8 @@ pub(super) fn register(registry: &mut Registry, uptime: Duration) {
         use rustix::process::{Resource, getrlimit};
         use rustix::time::{ClockId, clock_gettime};
 
-        let used = clock_gettime(ClockId::ProcessCPUTime);
-        let seconds = used.tv_sec as f64 + used.tv_nsec as f64 / 1e9;
+        let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
+        let seconds = cpu_time.tv_sec as f64 + cpu_time.tv_nsec as f64 / 1e9;
         let help = "Total user and system CPU time in seconds";
         registry.register("cpu_seconds", help, ConstCounter::new(seconds));
         if let Some(limit) = getrlimit(Resource::Nofile).current {

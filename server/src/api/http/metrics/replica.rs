@@ -18,29 +18,7 @@ pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
     let status = local_status(&components.monitor).await;
     register_status(registry, &status);
     register_clients(registry, metrics);
-
-    let mut alarms = collect_alarms(&components.monitor, std::slice::from_ref(&status));
-    if let Some(cluster_status) = components.monitor.last_status() {
-        let is_new = |alarm: &&Alarm| alarms.iter().all(|known| known.kind != alarm.kind);
-        let new_alarms: Vec<Alarm> = cluster_status
-            .alarms
-            .iter()
-            .filter(is_new)
-            .cloned()
-            .collect();
-        alarms.extend(new_alarms);
-    }
-
-    let firing = Family::<[(&str, String); 2], Gauge>::default();
-    for alarm in &alarms {
-        let kind = label(alarm.kind().as_str_name(), "ALARM_KIND_");
-        let severity = label(alarm.severity().as_str_name(), "SEVERITY_");
-        firing
-            .get_or_create(&[("kind", kind), ("severity", severity)])
-            .inc();
-    }
-    let help = "Number of firing registry alarms known to this replica";
-    registry.register("alarms", help, firing);
+    register_alarms(registry, metrics, &status);
 
     let build = Family::<Label, Gauge>::default();
     build
@@ -67,6 +45,32 @@ pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
     let help = "Instances removed because their lease expired";
     let expired = ConstCounter::new(components.monitor.timeline.expired_leases());
     registry.register("expired_leases", help, expired);
+}
+
+fn register_alarms(registry: &mut Registry, metrics: &Metrics, status: &ReplicaStatus) {
+    let components = &metrics.components;
+    let mut alarms = collect_alarms(&components.monitor, std::slice::from_ref(status));
+    if let Some(cluster_status) = components.monitor.last_status() {
+        let is_new = |alarm: &&Alarm| alarms.iter().all(|local| local.kind != alarm.kind);
+        let new_alarms: Vec<Alarm> = cluster_status
+            .alarms
+            .iter()
+            .filter(is_new)
+            .cloned()
+            .collect();
+        alarms.extend(new_alarms);
+    }
+
+    let firing = Family::<[(&str, String); 2], Gauge>::default();
+    for alarm in &alarms {
+        let kind = label(alarm.kind().as_str_name(), "ALARM_KIND_");
+        let severity = label(alarm.severity().as_str_name(), "SEVERITY_");
+        firing
+            .get_or_create(&[("kind", kind), ("severity", severity)])
+            .inc();
+    }
+    let help = "Number of firing registry alarms known to this replica";
+    registry.register("alarms", help, firing);
 }
 
 fn register_status(registry: &mut Registry, status: &ReplicaStatus) {

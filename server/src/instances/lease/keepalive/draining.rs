@@ -41,7 +41,7 @@ impl DrainingGroups {
         if leases.is_empty() {
             return;
         }
-        let since = self.0.get(&group).map_or(now, |known| known.since);
+        let since = self.0.get(&group).map_or(now, |drain| drain.since);
         let drain = Drain {
             since,
             timeout,
@@ -58,8 +58,10 @@ impl DrainingGroups {
 
     /// Forgets a lease. Also forgets the lease's group if it has no leases left.
     pub(super) fn remove_lease(&mut self, key: &LeaseKey) {
-        self.0
-            .retain(|_, drain| !drain.leases.remove(key) || !drain.leases.is_empty());
+        self.0.retain(|_, drain| {
+            drain.leases.remove(key);
+            !drain.leases.is_empty()
+        });
     }
 
     /// Returns the time until `group`'s drain times out, or `None` if it isn't draining.

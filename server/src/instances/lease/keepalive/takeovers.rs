@@ -21,7 +21,19 @@ const ENTRIES_MAX: usize = 10_000;
 
 /// Registrations that replaced an instance with the same ID, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Takeovers(VecDeque<(Instant, LeaseKey)>);
+pub(super) struct Takeovers(VecDeque<Takeover>);
+
+#[derive(Debug)]
+struct Takeover {
+    at: Instant,
+    key: LeaseKey,
+}
+
+impl Takeover {
+    fn is_recent(&self, now: Instant) -> bool {
+        now.duration_since(self.at) <= RETENTION
+    }
+}
 
 impl Takeovers {
     /// Records the takeovers in `events`. A takeover appears as `LeaseEnded` immediately followed
@@ -45,12 +57,15 @@ impl Takeovers {
                 && old.instance == key.instance
                 && old.service == key.service
             {
-                self.0.push_back((now, key.clone()));
+                self.0.push_back(Takeover {
+                    at: now,
+                    key: key.clone(),
+                });
             }
         }
 
-        while let Some((at, _)) = self.0.front()
-            && (now.duration_since(*at) > RETENTION || self.0.len() > ENTRIES_MAX)
+        while let Some(oldest) = self.0.front()
+            && (!oldest.is_recent(now) || self.0.len() > ENTRIES_MAX)
         {
             self.0.pop_front();
         }
@@ -63,19 +78,17 @@ impl Takeovers {
         now: Instant,
         service: &ServiceName,
     ) -> Vec<(InstanceId, usize)> {
-        let is_recent = |at: &Instant| now.duration_since(*at) <= RETENTION;
-        let mut taken: Vec<&InstanceId> = self
+        let mut ids: Vec<&InstanceId> = self
             .0
             .iter()
-            .filter(|(at, key)| is_recent(at) && key.service == *service)
-            .map(|(_, key)| &key.instance)
+            .filter(|takeover| takeover.is_recent(now) && takeover.key.service == *service)
+            .map(|takeover| &takeover.key.instance)
             .collect();
-        taken.sort_unstable();
+        ids.sort_unstable();
 
-        taken
-            .chunk_by(|a, b| a == b)
-            .filter(|same| same.len() >= CONFLICT_THRESHOLD)
-            .map(|same| (same[0].clone(), same.len()))
+        ids.chunk_by(|a, b| a == b)
+            .filter(|repeats| repeats.len() >= CONFLICT_THRESHOLD)
+            .map(|repeats| (repeats[0].clone(), repeats.len()))
             .collect()
     }
 }

@@ -20,7 +20,8 @@ fn setting_same_term_again_does_not_extend_leases() {
         lessor.set_leader_term(Some(TERM));
         step(&mut lessor, &mut registry);
     }
-    assert_eq!(lessor.counts(), (0, 0));
+    assert_eq!(lessor.lease_count(), 0);
+    assert_eq!(lessor.suspect_count(), 0);
 }
 
 #[test]
@@ -31,7 +32,8 @@ fn leader_grants_full_ttl_after_rejecting_keepalives() {
     for _ in 0..140 {
         step(&mut lessor, &mut registry);
     }
-    assert_eq!(lessor.counts(), (2, 2));
+    assert_eq!(lessor.lease_count(), 2);
+    assert_eq!(lessor.suspect_count(), 2);
 
     // Stop serving for two seconds, spanning the time at which the leases would have expired.
     for _ in 0..20 {
@@ -41,12 +43,14 @@ fn leader_grants_full_ttl_after_rejecting_keepalives() {
     for _ in 0..145 {
         step(&mut lessor, &mut registry);
     }
-    assert_eq!(lessor.counts(), (2, 2));
+    assert_eq!(lessor.lease_count(), 2);
+    assert_eq!(lessor.suspect_count(), 2);
 
     for _ in 0..7 {
         step(&mut lessor, &mut registry);
     }
-    assert_eq!(lessor.counts(), (0, 0));
+    assert_eq!(lessor.lease_count(), 0);
+    assert_eq!(lessor.suspect_count(), 0);
 }
 
 #[test]
@@ -61,11 +65,13 @@ fn ten_thousand_simultaneous_expiries_take_half_a_second() {
     for _ in 0..149 {
         step(&mut lessor, &mut registry);
     }
-    assert_eq!(lessor.counts(), (10_000, 10_000));
+    assert_eq!(lessor.lease_count(), 10_000);
+    assert_eq!(lessor.suspect_count(), 10_000);
     for _ in 0..6 {
         step(&mut lessor, &mut registry);
     }
-    assert_eq!(lessor.counts(), (0, 0));
+    assert_eq!(lessor.lease_count(), 0);
+    assert_eq!(lessor.suspect_count(), 0);
 }
 
 #[test]

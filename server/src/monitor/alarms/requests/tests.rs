@@ -143,12 +143,15 @@ fn only_release_is_not_rolled_back_without_evidence_about_its_switch() {
 #[test]
 fn unreachable_release_raises_split_mismatch() {
     let (view, loads) = half_and_half([("v41", load(600, 0)), ("v44", load(0, 0))]);
-    let alarms = texts(shares(&view, &observed(&[("", &loads)])));
+    let alarms = texts(split_mismatch_alarms(&view, &observed(&[("", &loads)])));
     let alarm = "v44 is receiving 0.0% of traffic but has a weight of 50.0%. Check for unreachable \
                  instances or callers with an outdated route";
     assert_eq!(alarms, [alarm]);
     let (view, loads) = half_and_half([("v41", load(330, 0)), ("v44", load(270, 0))]);
-    assert_eq!(texts(shares(&view, &observed(&[("", &loads)]))), [""; 0]);
+    assert_eq!(
+        texts(split_mismatch_alarms(&view, &observed(&[("", &loads)]))),
+        [""; 0]
+    );
 }
 
 #[test]
@@ -171,10 +174,10 @@ fn slow_release_is_compared_with_the_fastest() {
 fn direct_requests_are_excluded_from_shares() {
     let (view, loads) = half_and_half([("v41", load(9_000, 0)), ("v44", load(300, 0))]);
     let mut load = observed(&[("", &loads)]);
-    assert_eq!(shares(&view, &load).len(), 1);
+    assert_eq!(split_mismatch_alarms(&view, &load).len(), 1);
     load.routed_by_name
         .insert(GroupName::parse("v41").ok(), self::load(8_700, 0));
-    assert_eq!(texts(shares(&view, &load)), [""; 0]);
+    assert_eq!(texts(split_mismatch_alarms(&view, &load)), [""; 0]);
 }
 
 #[test]
@@ -320,7 +323,10 @@ fn sticky_requests_are_excluded_from_shares() {
         ..load(9_000, 0)
     };
     let (view, loads) = half_and_half([("v41", sticky), ("v44", load(300, 0))]);
-    assert_eq!(texts(shares(&view, &observed(&[("", &loads)]))), [""; 0]);
+    assert_eq!(
+        texts(split_mismatch_alarms(&view, &observed(&[("", &loads)]))),
+        [""; 0]
+    );
 }
 
 #[test]

@@ -241,8 +241,13 @@ impl System {
             .services
             .iter()
             .filter_map(|service| Some((service.name.to_string(), service.fault?)));
-        let only = faults.next().filter(|_| faults.next().is_none())?;
-        matches!(only.1, Fault::BadRelease(_) | Fault::OverloadsDependencies).then_some(only)
+        match (faults.next(), faults.next()) {
+            (
+                Some((service, fault @ (Fault::BadRelease(_) | Fault::OverloadsDependencies))),
+                None,
+            ) => Some((service, fault)),
+            _ => None,
+        }
     }
 
     pub(super) fn has_small_old_release(&self, service: &str) -> bool {
@@ -254,7 +259,7 @@ impl System {
     pub(super) fn failures(&self) -> f64 {
         self.releases(&self.registry)
             .iter()
-            .map(|of_service| error_rate(of_service))
+            .map(|releases| error_rate(releases))
             .sum()
     }
 
@@ -279,18 +284,18 @@ impl System {
         apply(&mut registry, &command);
         self.releases(&registry)
             .iter()
-            .map(|of_service| error_rate(of_service))
+            .map(|releases| error_rate(releases))
             .sum()
     }
 
     /// Returns the releases that receive traffic, indexed by service.
     fn releases(&self, registry: &Registry) -> Vec<Vec<Release>> {
-        let mut all: Vec<Vec<Release>> = self.services.iter().map(|_| Vec::new()).collect();
+        let mut by_service: Vec<Vec<Release>> = self.services.iter().map(|_| Vec::new()).collect();
         for (index, service) in self.services.iter().enumerate().rev() {
             let dependencies_succeed: f64 = service
                 .dependencies
                 .iter()
-                .map(|dependency| 1.0 - error_rate(&all[*dependency]))
+                .map(|dependency| 1.0 - error_rate(&by_service[*dependency]))
                 .product();
             let busy = service.busy_instances * self.load_factor(registry, index);
 
@@ -306,7 +311,7 @@ impl System {
                     | (Some(Fault::DatabaseFails(ratio)), _) => ratio,
                     _ => 0.0,
                 };
-                all[index].push(Release {
+                by_service[index].push(Release {
                     group: Some(group.name.clone()),
                     share,
                     error_rate: 1.0 - served * (1.0 - faulty) * dependencies_succeed,
@@ -314,19 +319,19 @@ impl System {
             }
 
             if sum == 0 {
-                all[index].push(Release {
+                by_service[index].push(Release {
                     group: None,
                     share: 1.0,
                     error_rate: 1.0,
                 });
             }
         }
-        all
+        by_service
     }
 
     /// Returns a service's load as a multiple of its normal load.
     fn load_factor(&self, registry: &Registry, index: usize) -> f64 {
-        let more: f64 = self
+        let extra_load: f64 = self
             .services
             .iter()
             .filter(|caller| {
@@ -338,7 +343,7 @@ impl System {
                 4.0 * f64::from(caller.weight(&"v2".parse().expect("a name"))) / f64::from(WHOLE)
             })
             .sum();
-        1.0 + more
+        1.0 + extra_load
     }
 
     /// Advances time by one period and returns the load reported for each service.
@@ -409,18 +414,18 @@ impl System {
             }
         }
 
-        let mut description: Vec<_> = self
+        let mut descriptions: Vec<_> = self
             .services
             .iter()
             .zip(&loads)
             .map(|(service, load)| self.describe(&service.name, load))
             .collect();
-        let incidents = Incidents::find(description.iter(), &failed_requests, self.now);
-        for service in &mut description {
+        let incidents = Incidents::find(descriptions.iter(), &failed_requests, self.now);
+        for service in &mut descriptions {
             incidents.explain(service, &self.registry, self.now);
         }
 
-        description
+        descriptions
             .into_iter()
             .flat_map(|service| service.alarms)
             .filter(is_health_alarm)

@@ -7,7 +7,7 @@ use super::super::super::message;
 use super::super::super::testing;
 use super::*;
 use crate::raft::initial_state::{bootstrap_state, join_state};
-use crate::raft::ready::AppliedProposal;
+use crate::raft::ready::{AppliedChange, AppliedProposal, ReadIndex};
 use crate::raft::removal::{RemovalConfirmations, RemovalNotice};
 use crate::raft::storage::records::{Identity, LogPosition};
 
@@ -92,10 +92,10 @@ pub(super) struct TestMember {
     pub(super) replica: Replica,
     pub(super) disk: Disk,
     pub(super) applied_proposals: Vec<AppliedProposal>,
-    pub(super) reads: Vec<(u64, u64)>,
+    pub(super) reads: Vec<ReadIndex>,
     pub(super) restores: usize,
     pub(super) role_changes: usize,
-    pub(super) changed: Vec<(ProposalId, u64)>,
+    pub(super) changed: Vec<AppliedChange>,
     /// The error that stopped this member, if any.
     pub(super) fatal: Option<FatalError>,
 }
@@ -292,7 +292,12 @@ impl Cluster {
             self.at(from).report_unreachable(ReplicaId(to));
         }
         if is_snapshot {
-            self.at(from).report_snapshot(ReplicaId(to), arrives);
+            let status = if arrives {
+                SnapshotStatus::Finish
+            } else {
+                SnapshotStatus::Failure
+            };
+            self.at(from).report_snapshot(ReplicaId(to), status);
         }
     }
 

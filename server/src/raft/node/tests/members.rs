@@ -1,6 +1,6 @@
 //! Tests for membership changes, including across leader changes.
 
-use super::super::super::membership::{Member, Record};
+use super::super::super::membership::{Contact, Record};
 use super::*;
 use crate::raft::conf_change::{Change, ChangeError, ChangeProposal};
 use trimtab_registry::command::Revoke;
@@ -11,7 +11,7 @@ const DELIVERIES_MAX: usize = 120;
 
 fn add(id: u64, disk_id: u64) -> Change {
     let address = format!("replica-{disk_id}:1");
-    let member = Member { address, disk_id };
+    let member = Contact { address, disk_id };
     Change::Add {
         id: ReplicaId(id),
         member,
@@ -538,7 +538,7 @@ fn harmful_membership_changes_are_rejected_with_the_reason() {
         Ok(ChangeProposal::Unchanged)
     );
     let address = "replica-2:1".to_owned();
-    let member = Member {
+    let member = Contact {
         address: address.clone(),
         disk_id: 77,
     };

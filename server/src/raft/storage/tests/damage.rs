@@ -149,7 +149,7 @@ fn reading_stopped_replica_changes_nothing() {
             .collect()
     };
     let before = files();
-    let (_, saved) = read_stopped(directory.path()).expect("reads");
+    let saved = read_stopped(directory.path()).expect("reads").state;
     assert_eq!(saved, Some(expected()));
     assert!(files() == before);
 }

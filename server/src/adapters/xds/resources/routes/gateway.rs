@@ -6,7 +6,7 @@ use trimtab_proto::xds::v1::route_match::PathSpecifier;
 use trimtab_proto::xds::v1::{Route, RouteMatch, VirtualHost};
 use trimtab_registry::source::Namespace;
 
-use super::{Host, direct_response, service_host, with_settings};
+use super::{Host, apply_edge_settings, direct_response, service_host};
 use crate::adapters::xds::edge_config::EdgeConfig;
 use crate::adapters::xds::resources::matchers;
 
@@ -32,7 +32,7 @@ pub(super) fn virtual_hosts(
 /// Builds the in-cluster virtual host, which matches every form of the Service's DNS name in any
 /// cluster domain.
 fn internal_host(host: Host<'_>, namespace: &Namespace, edge: &EdgeConfig) -> VirtualHost {
-    let mut internal = with_settings(service_host(host), host, edge);
+    let mut internal = apply_edge_settings(service_host(host), host, edge);
     let names = ["", ".svc", ".svc.*"].map(|end| format!("{}.{namespace}{end}", host.service));
     internal.domains.extend(names);
     internal.routes.insert(0, reject_ingress());
@@ -80,7 +80,7 @@ fn public_host(host: Host<'_>, edge: &EdgeConfig) -> Option<VirtualHost> {
         request_headers_to_remove: [matchers::BUCKET_HEADER, matchers::INGRESS_HEADER]
             .map(str::to_owned)
             .into(),
-        ..with_settings(by_weights, host, edge)
+        ..apply_edge_settings(by_weights, host, edge)
     })
 }
 
