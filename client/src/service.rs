@@ -22,6 +22,7 @@ use trimtab_client_core::balance::pick_endpoint::{GroupChoice, pick};
 use trimtab_client_core::balance::picker::Picker;
 use trimtab_client_core::caller_info::CallerInfo;
 use trimtab_client_core::explain::Explanation;
+use trimtab_client_core::load_report::AttemptKind;
 use trimtab_client_core::sticky::Affinity;
 use trimtab_client_core::watch::subscriptions::{Source, ViewState};
 
@@ -229,11 +230,15 @@ impl ServiceChannel {
             return Ok(in_flight);
         }
 
-        let is_first_attempt = tried.is_empty();
+        let attempt = if tried.is_empty() {
+            AttemptKind::First
+        } else {
+            AttemptKind::Retry
+        };
         let waiting = self
             .subscription
             .loads()
-            .wait(is_first_attempt, self.rule_group(request));
+            .wait(attempt, self.rule_group(request));
         let Ok(_permit) = self.shared.waiting.try_acquire() else {
             return Err(self.shared.no_instance_error(request));
         };

@@ -168,7 +168,10 @@ impl ServeArgs {
             id,
             listen,
             listeners,
-            eureka: eureka.check(self.eureka.is_some(), tls.is_some())?,
+            eureka: eureka.check(eureka::Prerequisites {
+                has_port: self.eureka.is_some(),
+                has_tls: tls.is_some(),
+            })?,
             http_hosts,
             console: ConsoleSettings::new(
                 self.cluster_name.clone(),

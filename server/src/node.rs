@@ -87,6 +87,11 @@ pub enum NodeError {
     Start(#[from] StartError),
 }
 
+/// An error from Raft or an essential task that stopped the replica.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct FatalError(String);
+
 #[derive(Debug)]
 pub struct Node {
     components: Components,
@@ -254,14 +259,14 @@ impl Node {
     /// # Errors
     ///
     /// Returns the fatal error if the replica fails before catching up.
-    pub async fn ready(&self) -> Result<(), String> {
+    pub async fn ready(&self) -> Result<(), FatalError> {
         let handle = &self.components.cluster.raft;
         handle
             .wait_for_health(|health| health.has_caught_up || !health.is_live())
             .await;
 
         if let Some(reason) = self.failure() {
-            return Err(reason);
+            return Err(FatalError(reason));
         }
 
         if let Some(at) = self.components.cluster.settles_at {
@@ -271,7 +276,7 @@ impl Node {
     }
 
     /// Waits for a fatal error to stop the replica and returns it.
-    pub async fn failed(&self) -> String {
+    pub async fn failed(&self) -> FatalError {
         let mut status = self.components.cluster.raft.status();
         let mut fatal = self.tasks.failures().fatal();
         tokio::select! {
@@ -279,8 +284,10 @@ impl Node {
             _ = fatal.wait_for(Option::is_some) => {}
         }
 
-        self.failure()
-            .unwrap_or_else(|| "the replica has stopped".to_owned())
+        let reason = self
+            .failure()
+            .unwrap_or_else(|| "the replica has stopped".to_owned());
+        FatalError(reason)
     }
 
     /// Returns the fatal error from Raft or an essential task, if any.

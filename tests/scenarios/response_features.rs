@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderName};
 use proptest::collection::vec;
 use proptest::prelude::{any, proptest};
 use prost::Message as _;
-use trimtab_client_core::response_features::{Comparison, Features, Reader, Sampler};
+use trimtab_client_core::response_features::{Comparison, Features, Reader, Release, Sampler};
 use trimtab_proto::demo::v1::GetItemResponse;
 use trimtab_tests::feature_vectors;
 
@@ -39,11 +39,13 @@ fn of_type(media_type: &str, body: &[u8]) -> Features {
 
 fn compare(control: &Features, canary: &Features) -> Comparison {
     let mut sampler = Sampler::default();
-    sampler.should_sample(KIND, false, Instant::now(), 0.0);
+    sampler.should_sample(KIND, Release::Control, Instant::now(), 0.0);
     for _ in 0..5 {
-        assert_eq!(sampler.compare(KIND, false, control), None);
+        assert_eq!(sampler.compare(KIND, Release::Control, control), None);
     }
-    sampler.compare(KIND, true, canary).expect("valid")
+    sampler
+        .compare(KIND, Release::Canary, canary)
+        .expect("valid")
 }
 
 #[test]

@@ -198,7 +198,7 @@ impl Cluster {
     /// Panics if the replica isn't running.
     pub async fn wait_for_exit(&mut self, id: u64) -> String {
         let node = self.running.remove(&id).expect("the replica runs");
-        let reason = node.failed().await;
+        let reason = node.failed().await.to_string();
         node.shutdown().await;
         reason
     }

@@ -16,7 +16,7 @@ use trimtab_client_core::caller_info::CallerInfo;
 use trimtab_client_core::error::Error;
 use trimtab_client_core::watch::protocol::{DisconnectReason, Event, WatchProtocol};
 use trimtab_client_core::watch::received_view::ReceivedView;
-use trimtab_client_core::watch::reconnect::Reconnect;
+use trimtab_client_core::watch::reconnect::{Disconnect, Reconnect};
 use trimtab_client_core::watch::subscriptions::{
     Source, SubscriberId, Subscriptions, ViewState, WatchedService,
 };
@@ -186,13 +186,15 @@ impl Caller {
         reason: &DisconnectReason,
         rng: &mut impl Rng,
     ) -> Duration {
-        let at = (self.position, self.origin + self.opened + open_for);
         let protocol = self.protocol.take();
-        let was_established = protocol.is_some_and(|protocol| protocol.is_established());
+        let disconnect = Disconnect {
+            position: self.position,
+            at: self.origin + self.opened + open_for,
+            reason,
+            was_established: protocol.is_some_and(|protocol| protocol.is_established()),
+        };
         self.position = (self.position + 1) % self.replicas;
-        let delay = self
-            .reconnect
-            .on_disconnect(at, reason, was_established, rng);
+        let delay = self.reconnect.on_disconnect(disconnect, rng);
         delay.unwrap_or_default()
     }
 

@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use trimtab_client_core::watch::protocol::DisconnectReason;
-use trimtab_client_core::watch::reconnect::Reconnect;
+use trimtab_client_core::watch::reconnect::{Disconnect, Reconnect};
 use trimtab_proto::v1 as wire;
 use trimtab_proto::v1::watch_request::Kind as RequestKind;
 use trimtab_proto::v1::watch_response::Kind as ResponseKind;
@@ -205,16 +205,15 @@ impl ServiceWatch {
 
     /// Records a disconnect and returns how long to wait before reconnecting.
     fn record_disconnect(&mut self, reason: &DisconnectReason) -> Duration {
-        // `Reconnect` only uses the replica's index to search for a specific cluster, and this
+        // `Reconnect` only uses the replica's position to search for a specific cluster, and this
         // watch accepts any cluster.
-        let replica_index = 0;
-        let was_established = true;
-        let delay = self.reconnect.on_disconnect(
-            (replica_index, Instant::now()),
+        let disconnect = Disconnect {
+            position: 0,
+            at: Instant::now(),
             reason,
-            was_established,
-            &mut rand::rng(),
-        );
+            was_established: true,
+        };
+        let delay = self.reconnect.on_disconnect(disconnect, &mut rand::rng());
         delay.unwrap_or_default()
     }
 

@@ -46,6 +46,15 @@ enum RoutedBy {
     Rule,
 }
 
+/// The attempt that a request needs an instance for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AttemptKind {
+    /// The request hasn't been sent anywhere yet.
+    First,
+    /// The request was already sent to another instance.
+    Retry,
+}
+
 /// A guard held while a request waits for an instance.
 ///
 /// If the guard is dropped without [`WaitingRequest::disarm`], the request counts as an error.
@@ -86,14 +95,14 @@ impl Loads {
 
     /// Returns a guard for a request that is waiting for an instance.
     ///
-    /// Pass `true` for `counts` if the request hasn't been sent anywhere yet, so that failing to
-    /// find an instance is reported as an error. `rule_group` is the target of the matching rule,
-    /// if any.
-    pub fn wait(&self, counts: bool, rule_group: Option<Arc<str>>) -> WaitingRequest<'_> {
-        WaitingRequest {
-            loads: counts.then_some(self),
-            rule_group,
-        }
+    /// Failing to find an instance is only reported as an error on the first attempt. `rule_group`
+    /// is the target of the matching rule, if any.
+    pub fn wait(&self, attempt: AttemptKind, rule_group: Option<Arc<str>>) -> WaitingRequest<'_> {
+        let loads = match attempt {
+            AttemptKind::First => Some(self),
+            AttemptKind::Retry => None,
+        };
+        WaitingRequest { loads, rule_group }
     }
 
     /// Records a request that no instance accepted, attributing it to `rule_group` if set.

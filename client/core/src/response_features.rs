@@ -13,7 +13,7 @@ mod head;
 mod sampler;
 
 pub use self::body::Reader;
-pub use self::sampler::{Comparison, Sampler};
+pub use self::sampler::{Comparison, Release, Sampler};
 
 /// Names that exceed these length or digit limits are probably data, such as IDs, and are ignored.
 const NAME_BYTES_MAX: usize = 40;

@@ -61,10 +61,17 @@ impl FinalReporter {
             let is_last = stop.run_until_cancelled(watch_ended).await.is_none();
 
             let reporter = Arc::clone(&this);
-            // During runtime shutdown, this closure either runs to completion or never starts. Call
-            // `take_loads` inside the closure, so that if the closure never starts, the counts
+            // During runtime shutdown, this closure either runs to completion or never starts. Take
+            // the loads inside the closure, so that if the closure never starts, the counts
             // remain for `drop` to send.
-            let send = move || reporter.send(&reporter.subscriptions.take_loads(is_last));
+            let send = move || {
+                let loads = if is_last {
+                    reporter.subscriptions.take_all_loads()
+                } else {
+                    reporter.subscriptions.take_unwatched_loads()
+                };
+                reporter.send(&loads);
+            };
             if spawn_blocking(send).await.is_err() || is_last {
                 return;
             }
@@ -113,7 +120,7 @@ impl FinalReporter {
 
 impl Drop for FinalReporter {
     fn drop(&mut self) {
-        self.send(&self.subscriptions.take_loads(true));
+        self.send(&self.subscriptions.take_all_loads());
     }
 }
 

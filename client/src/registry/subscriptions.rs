@@ -77,9 +77,14 @@ impl SharedSubscriptions {
         read(&self.lock().subscriptions)
     }
 
-    /// See [`Subscriptions::take_loads`].
-    pub(crate) fn take_loads(&self, is_closing: bool) -> Vec<Arc<Loads>> {
-        self.lock().subscriptions.take_loads(is_closing)
+    /// See [`Subscriptions::take_unwatched_loads`].
+    pub(crate) fn take_unwatched_loads(&self) -> Vec<Arc<Loads>> {
+        self.lock().subscriptions.take_unwatched_loads()
+    }
+
+    /// See [`Subscriptions::take_all_loads`].
+    pub(crate) fn take_all_loads(&self) -> Vec<Arc<Loads>> {
+        self.lock().subscriptions.take_all_loads()
     }
 
     /// Passes a response to the protocol and publishes any resulting view change.

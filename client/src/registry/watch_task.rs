@@ -12,7 +12,7 @@ use tonic::Status;
 use tracing::Instrument as _;
 use trimtab_client_core::caller_info::CallerInfo;
 use trimtab_client_core::watch::protocol::{DisconnectReason, WatchProtocol};
-use trimtab_client_core::watch::reconnect::Reconnect;
+use trimtab_client_core::watch::reconnect::{Disconnect, Reconnect};
 use trimtab_client_core::watch::subscriptions::Subscriptions;
 
 use crate::error::{AttemptError, AttemptErrors};
@@ -70,8 +70,13 @@ pub(crate) async fn run(
             let was_established = protocol.is_established();
             span.in_scope(|| log_disconnect(&reason, was_established, endpoint));
 
-            let at = (position, Instant::now());
-            let delay = reconnect.on_disconnect(at, &reason, was_established, &mut rand::rng());
+            let disconnect = Disconnect {
+                position,
+                at: Instant::now(),
+                reason: &reason,
+                was_established,
+            };
+            let delay = reconnect.on_disconnect(disconnect, &mut rand::rng());
             let Some(delay) = delay else {
                 continue;
             };

@@ -47,6 +47,15 @@ pub struct Requests {
     latency_micros: u64,
 }
 
+/// Which dependencies to include in a poll response.
+#[derive(Clone, Copy, Debug)]
+pub enum Selection<'a> {
+    /// The dependencies of these services.
+    CalledBy(&'a [ServiceName]),
+    /// Every dependency with recent traffic.
+    AllRecent,
+}
+
 /// The dependencies reported to one replica.
 #[derive(Debug, Default)]
 pub struct Dependencies {
@@ -187,24 +196,24 @@ impl Dependencies {
 
     /// Returns the dependency totals to include in a poll response.
     ///
-    /// Always includes the dependencies of `callers` and any dependency with a recent error. If
-    /// `all` is set, also includes every dependency with recent traffic.
-    pub fn messages(
-        &self,
-        now: Duration,
-        callers: &[ServiceName],
-        all: bool,
-    ) -> Vec<DependencyTotals> {
-        let callers: HashSet<&ServiceName> = callers.iter().collect();
+    /// Dependencies with a recent error are included regardless of `selection`.
+    pub fn messages(&self, now: Duration, selection: Selection<'_>) -> Vec<DependencyTotals> {
+        let callers: HashSet<&ServiceName> = match selection {
+            Selection::CalledBy(callers) => callers.iter().collect(),
+            Selection::AllRecent => HashSet::new(),
+        };
 
         let mut messages = Vec::new();
         for ((source, service), entry) in &self.entries {
             let release = source.release.as_ref();
             let recent = entry.recent(now);
-            let is_selected = recent.errors > 0
-                || (all && recent.requests > 0)
-                || release.is_some_and(|caller| callers.contains(&caller.service));
-            if !is_selected {
+            let is_selected = match selection {
+                Selection::CalledBy(_) => {
+                    release.is_some_and(|caller| callers.contains(&caller.service))
+                }
+                Selection::AllRecent => recent.requests > 0,
+            };
+            if !is_selected && recent.errors == 0 {
                 continue;
             }
 

@@ -37,6 +37,17 @@ struct DependencyKey {
     is_verified: bool,
 }
 
+/// An edge in the dependency graph, from a release to a service that it calls.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Edge<'a> {
+    /// The calling service, or empty if the caller didn't provide it.
+    pub caller: &'a str,
+    /// The caller's group, or empty if the caller didn't provide it.
+    pub caller_group: &'a str,
+    /// The service being called.
+    pub callee: &'a str,
+}
+
 /// The previous poll's totals.
 ///
 /// Subtracting them from the next poll ensures that each request is counted in at most one period.
@@ -124,15 +135,16 @@ impl Poll {
         })
     }
 
-    /// Returns recent traffic keyed by `(caller service, caller group, dependency)`.
-    ///
-    /// Names that the caller didn't provide are empty.
-    pub fn dependencies(&self) -> BTreeMap<(&str, &str, &str), Requests> {
+    /// Returns recent traffic for each edge in the dependency graph.
+    pub fn dependencies(&self) -> BTreeMap<Edge<'_>, Requests> {
         let mut sums = BTreeMap::<_, Requests>::new();
         for row in self.dependencies.values().flat_map(HashMap::values) {
-            let sum = sums
-                .entry((&*row.caller_service, &*row.caller_group, &*row.service))
-                .or_default();
+            let edge = Edge {
+                caller: &row.caller_service,
+                caller_group: &row.caller_group,
+                callee: &row.service,
+            };
+            let sum = sums.entry(edge).or_default();
             *sum = sum.merge(Requests::from_message(row.recent));
         }
         sums

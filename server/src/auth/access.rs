@@ -81,6 +81,12 @@ pub fn allows(subject: &Subject, access: Access, is_expired: bool) -> bool {
     }
 }
 
+/// Returns whether `subject` has the given permission while its certificate is valid.
+pub(crate) fn allows_before_expiry(subject: &Subject, access: Access) -> bool {
+    let is_expired = false;
+    allows(subject, access, is_expired)
+}
+
 impl Access {
     /// Returns the role to suggest in a permission error.
     pub fn required_role(self) -> &'static str {

@@ -22,7 +22,7 @@ use trimtab_tls::credentials::{self, CaId, LoadedCredentials};
 use trimtab_tls::{Certificate, Credentials, Identity, Role, RoleMapping};
 
 use crate::audit::{Audit, ClientRequest};
-use crate::auth::access::{Access, Subject, allows, issue_command};
+use crate::auth::access::{Access, Subject, allows, allows_before_expiry, issue_command};
 use crate::auth::tls_settings::TlsSettings;
 
 /// The label for replica-to-replica connections in [`ClientConnection::uses`].
@@ -389,7 +389,7 @@ impl ClientConnection {
         let name = self.name();
         let needed = access.required_role();
         let is_allowed_before_expiry =
-            self.is_granted_to_source(access) || allows(&self.subject, access, false);
+            self.is_granted_to_source(access) || allows_before_expiry(&self.subject, access);
 
         match &self.subject {
             Subject::Role(Role::Proxy(_)) => format!(

@@ -74,7 +74,7 @@ impl AckCollector {
             .map(|response| response.acks.len())
             .sum();
         let is_large = ack_count >= LARGE_LIST_THRESHOLD;
-        long_work::run(is_large, || self.merge(local, responses))
+        long_work::run_maybe_long(is_large, || self.merge(local, responses))
     }
 
     /// Collects caller counts, without individual acks, from all replicas. `revisions` contains
@@ -156,7 +156,7 @@ impl AckCollector {
             return build_response();
         }
         let _permit = self.large_list_lock.lock().await;
-        long_work::run(true, build_response)
+        long_work::run(build_response)
     }
 
     /// Counts each service's callers on this replica, and how many of them have acknowledged the

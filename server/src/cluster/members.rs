@@ -197,14 +197,14 @@ where
     }
 }
 
-/// Makes a membership change, returning `false` if it was already in effect.
+/// Makes a membership change, retrying transient errors for up to [`RETRY_TIMEOUT`].
 async fn change_members(
     cluster: &Cluster,
     change: Change,
     actor: &str,
     reason: &str,
     identity: &Identity,
-) -> Result<bool, Status> {
+) -> Result<ChangeOutcome, Status> {
     let record = Record {
         description: change.to_string(),
         actor: Actor::parse(actor).map_err(from_invalid)?.to_string(),
@@ -221,7 +221,7 @@ async fn change_members(
             .change_members(change.clone(), record.clone())
             .await
         {
-            Ok(outcome) => return Ok(outcome == ChangeOutcome::Applied),
+            Ok(outcome) => return Ok(outcome),
             Err(error) => error,
         };
 
@@ -259,11 +259,11 @@ async fn add(
 
     let address = member.address.clone();
     let add = Change::Add { id, member };
-    let changed = change_members(&cluster, add, &request.actor, &request.reason, &identity).await?;
+    let outcome = change_members(&cluster, add, &request.actor, &request.reason, &identity).await?;
     Ok(AddReplicaResponse {
         id: id.0,
         address,
-        changed,
+        changed: outcome == ChangeOutcome::Applied,
         members: current_members(&cluster),
     })
 }
@@ -359,7 +359,7 @@ async fn promote(
         id,
         replacing: ReplicaId::nonzero(request.replacing),
     };
-    let changed = change_members(
+    let outcome = change_members(
         &cluster,
         promotion,
         &request.actor,
@@ -369,7 +369,7 @@ async fn promote(
     .await?;
     Ok(PromoteReplicaResponse {
         id: request.id,
-        changed,
+        changed: outcome == ChangeOutcome::Applied,
         members: current_members(&cluster),
     })
 }
@@ -393,7 +393,7 @@ async fn remove(
         id,
         force: request.force,
     };
-    let changed = change_members(
+    let outcome = change_members(
         &cluster,
         removal,
         &request.actor,
@@ -403,7 +403,7 @@ async fn remove(
     .await?;
     Ok(RemoveReplicaResponse {
         id: request.id,
-        changed,
+        changed: outcome == ChangeOutcome::Applied,
         members: current_members(&cluster),
     })
 }

@@ -17,15 +17,42 @@ use crate::raft::transport::query::SHORT_TIMEOUT;
 const CLIENTS_MAX: usize = 10_000;
 
 impl Monitor {
-    /// Lists the clients of every reachable replica.
+    /// Lists the clients of every replica, noting any replicas that don't respond.
     pub(crate) async fn list_clients(&self, request: ListClientsRequest) -> ListClientsResponse {
-        list_all(self, request.plaintext_only).await
+        let query = ListOwnClientsRequest {
+            plaintext_only: request.plaintext_only,
+        };
+        let peer_ids = self.cluster.peers.ids();
+        let requests = peer_ids.iter().map(|id| async move {
+            let response = self.cluster.peers.query(*id, SHORT_TIMEOUT, &query).await;
+            response.map_err(|_| *id)
+        });
+
+        let mut merged = ListClientsResponse::default();
+        let responses = join_all(requests).await.into_iter();
+        for response in responses.chain([Ok(list_local(self, query))]) {
+            match response {
+                Ok(response) => {
+                    merged.clients.extend(response.clients);
+                    merged.omitted += response.omitted;
+                }
+                Err(replica) => merged.unreachable_replicas.push(replica.0),
+            }
+        }
+
+        merged
+            .clients
+            .sort_by(|a, b| (&a.identity, &a.address).cmp(&(&b.identity, &b.address)));
+        merged
     }
 }
 
 /// Lists this replica's clients. Connections from the same client are merged if they have the same
 /// `uses` and user agent.
-pub(crate) fn list_local(monitor: &Monitor, plaintext_only: bool) -> ListOwnClientsResponse {
+pub(crate) fn list_local(
+    monitor: &Monitor,
+    request: ListOwnClientsRequest,
+) -> ListOwnClientsResponse {
     let connections = &monitor.net.connections;
     let mut clients: BTreeMap<_, ConnectedClient> = BTreeMap::new();
     let mut omitted = 0;
@@ -40,7 +67,7 @@ pub(crate) fn list_local(monitor: &Monitor, plaintext_only: bool) -> ListOwnClie
         .into_iter()
         .map(|(client, disconnected_at)| describe_disconnected(client, disconnected_at));
     for client in connected.chain(disconnected) {
-        if plaintext_only && !client.is_plaintext {
+        if request.plaintext_only && !client.is_plaintext {
             continue;
         }
 
@@ -112,35 +139,4 @@ fn describe_disconnected(client: PastClient, disconnected_at: u64) -> ConnectedC
         disconnected_at,
         ..ConnectedClient::default()
     }
-}
-
-/// Lists the clients of every replica, noting any replicas that don't respond.
-pub(crate) async fn list_all(monitor: &Monitor, plaintext_only: bool) -> ListClientsResponse {
-    let peer_ids = monitor.cluster.peers.ids();
-    let requests = peer_ids.iter().map(|id| async move {
-        let request = ListOwnClientsRequest { plaintext_only };
-        let response = monitor
-            .cluster
-            .peers
-            .query(*id, SHORT_TIMEOUT, &request)
-            .await;
-        response.map_err(|_| *id)
-    });
-
-    let mut merged = ListClientsResponse::default();
-    let responses = join_all(requests).await.into_iter();
-    for response in responses.chain([Ok(list_local(monitor, plaintext_only))]) {
-        match response {
-            Ok(response) => {
-                merged.clients.extend(response.clients);
-                merged.omitted += response.omitted;
-            }
-            Err(replica) => merged.unreachable_replicas.push(replica.0),
-        }
-    }
-
-    merged
-        .clients
-        .sort_by(|a, b| (&a.identity, &a.address).cmp(&(&b.identity, &b.address)));
-    merged
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tonic::Status;
 use trimtab_load::dependencies::Requests;
 use trimtab_load::load::LOAD_WINDOW;
+use trimtab_load::poll::Edge;
 use trimtab_proto::screens::v1alpha1::{Dependency, ServiceMap};
 use trimtab_proto::v1::{DescribeResponse, ServiceHealth};
 use trimtab_registry::name::ServiceName;
@@ -63,12 +64,12 @@ impl Monitor {
         };
         let dependencies: Vec<Dependency> = edges
             .iter()
-            .filter(|&(&(caller, _, callee), _)| is_on_map(caller, callee))
+            .filter(|(edge, _)| is_on_map(edge.caller, edge.callee))
             .take(SERVICES_MAX * SERVICES_MAX)
-            .map(|(&(caller, group, callee), requests)| Dependency {
-                caller_service: caller.to_owned(),
-                caller_group: group.to_owned(),
-                service: callee.to_owned(),
+            .map(|(edge, requests)| Dependency {
+                caller_service: edge.caller.to_owned(),
+                caller_group: edge.caller_group.to_owned(),
+                service: edge.callee.to_owned(),
                 requests: requests.requests,
                 errors: requests.errors,
                 latency_mean: requests.mean_latency().map(convert::duration),
@@ -88,15 +89,14 @@ impl Monitor {
     }
 }
 
-/// Returns `center`, followed by its direct callers and dependencies. `edges` is keyed by
-/// `(caller, caller group, callee)`.
+/// Returns `center`, followed by its direct callers and dependencies.
 fn center_and_neighbors<'a>(
     center: &str,
     services: &[&'a DescribeResponse],
-    edges: &BTreeMap<(&str, &str, &str), Requests>,
+    edges: &BTreeMap<Edge<'_>, Requests>,
 ) -> Vec<&'a DescribeResponse> {
     let mut wanted = BTreeSet::from([center]);
-    for &(caller, _, callee) in edges.keys() {
+    for &Edge { caller, callee, .. } in edges.keys() {
         if caller == center {
             wanted.insert(callee);
         } else if callee == center {

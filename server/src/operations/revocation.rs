@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use tonic::Status;
+use trimtab_proto::internal::v1::ListOwnClientsRequest;
 use trimtab_proto::v1::{
-    ConnectedClient, ListRevokedResponse, Revocation, RevokeRequest, RevokeResponse,
+    ConnectedClient, ListClientsRequest, ListRevokedResponse, Revocation, RevokeRequest,
+    RevokeResponse,
 };
 use trimtab_registry::command::{Change, Command, Revoke};
 use trimtab_registry::outcome::Outcome;
@@ -129,15 +131,11 @@ fn parse_identities(text: &str) -> Result<Vec<Identity>, Status> {
 /// Counts the connections from `identities` across all replicas, falling back to the local count on
 /// timeout.
 async fn count_connections(operations: &Operations, identities: &[Identity]) -> u32 {
-    let plaintext_only = false;
-    let clients = match timeout(
-        COUNT_TIMEOUT,
-        clients::list_all(&operations.monitor, plaintext_only),
-    )
-    .await
-    {
+    let monitor = &operations.monitor;
+    let list_all = monitor.list_clients(ListClientsRequest::default());
+    let clients = match timeout(COUNT_TIMEOUT, list_all).await {
         Ok(all) => all.clients,
-        Err(_) => clients::list_local(&operations.monitor, plaintext_only).clients,
+        Err(_) => clients::list_local(monitor, ListOwnClientsRequest::default()).clients,
     };
 
     let is_affected = |client: &&ConnectedClient| {

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use http::response;
 
-use crate::response_features::{Comparison, Reader, Sampler};
+use crate::response_features::{Comparison, Reader, Release, Sampler};
 
 /// Sampling state shared by all of a service's groups.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ pub(super) struct Sample {
     pub(super) method: String,
     pub(super) reader: Reader,
     status: u16,
-    is_canary: bool,
+    release: Release,
 }
 
 impl Sampling {
@@ -67,15 +67,19 @@ impl Sampling {
             return None;
         }
 
-        let is_canary = *rollout.canary == *group;
+        let release = if *rollout.canary == *group {
+            Release::Canary
+        } else {
+            Release::Control
+        };
         let is_wanted = rollout
             .sampler
-            .should_sample((method, status), is_canary, now, random);
+            .should_sample((method, status), release, now, random);
         is_wanted.then(|| Sample {
             method: method.to_owned(),
             reader: Reader::new(&head.headers, rollout.reads_bodies),
             status,
-            is_canary,
+            release,
         })
     }
 
@@ -88,7 +92,7 @@ impl Sampling {
         rollout
             .as_mut()?
             .sampler
-            .compare(kind, sample.is_canary, &features)
+            .compare(kind, sample.release, &features)
     }
 
     fn rollout(&self) -> MutexGuard<'_, Option<Rollout>> {

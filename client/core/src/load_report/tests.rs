@@ -184,10 +184,10 @@ fn early_hedges_only_count_against_an_unresponsive_instance() {
 #[test]
 fn request_that_finds_no_instance_is_reported_once() {
     let (loads, now) = (Loads::new(&"catalog".into()), Instant::now());
-    loads.wait(true, None).disarm();
-    drop(loads.wait(false, None));
+    loads.wait(AttemptKind::First, None).disarm();
+    drop(loads.wait(AttemptKind::Retry, None));
     assert!(loads.report(now, false).is_empty());
-    drop(loads.wait(true, None));
+    drop(loads.wait(AttemptKind::First, None));
     let GroupReport { group, counts, .. } = &loads.report(now, false)[0];
     assert_eq!(
         (&**group, counts.requests, counts.errors.failed),

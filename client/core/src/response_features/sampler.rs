@@ -39,6 +39,15 @@ pub struct Sampler {
     kinds: BTreeMap<u16, BTreeMap<String, ResponseKind>>,
 }
 
+/// The side of a rollout that a response came from.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Release {
+    /// Any group other than the canary.
+    Control,
+    /// The group being rolled out.
+    Canary,
+}
+
 /// The result of comparing a sample with the baseline.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub struct Comparison {
@@ -53,8 +62,8 @@ pub struct Comparison {
 /// Sampling state for one `(method, status)` pair.
 #[derive(Debug)]
 struct ResponseKind {
-    control: Release,
-    canary: Release,
+    control: ReleaseStats,
+    canary: ReleaseStats,
     headers: Baseline,
     /// The baseline for body features. It only learns from bodies that could be read, which
     /// excludes compressed ones.
@@ -65,7 +74,7 @@ struct ResponseKind {
 
 /// One release's recent responses of one kind.
 #[derive(Debug)]
-struct Release {
+struct ReleaseStats {
     /// The number of responses since `window_start`.
     responses: f64,
     window_start: Instant,
@@ -93,7 +102,7 @@ impl Sampler {
     pub fn should_sample(
         &mut self,
         (method, status): (&str, u16),
-        is_canary: bool,
+        release: Release,
         now: Instant,
         random: f64,
     ) -> bool {
@@ -106,15 +115,14 @@ impl Sampler {
             return false;
         };
 
-        let release = if is_canary {
-            &mut kind.canary
-        } else {
-            &mut kind.control
+        let stats = match release {
+            Release::Control => &mut kind.control,
+            Release::Canary => &mut kind.canary,
         };
-        let window = release.record_response(now);
+        let window = stats.record_response(now);
 
         // A probability of (seconds + 1) / responses yields about one sample per second.
-        random * release.responses < window.as_secs_f64() + 1.0
+        random * stats.responses < window.as_secs_f64() + 1.0
     }
 
     /// Compares a sample with the baseline, or returns `None` if there are too few control samples.
@@ -123,14 +131,14 @@ impl Sampler {
     pub fn compare(
         &mut self,
         (method, status): (&str, u16),
-        is_canary: bool,
+        release: Release,
         features: &Features,
     ) -> Option<Comparison> {
         let kind = self.kinds.get_mut(&status)?.get_mut(method)?;
-        let expects_items = kind.track_lists(is_canary, features);
+        let expects_items = kind.track_lists(release, features);
         let comparison =
             (kind.headers.samples >= SAMPLES_MIN).then(|| kind.compare(features, expects_items));
-        if !is_canary {
+        if release == Release::Control {
             kind.learn(features);
         }
         comparison
@@ -140,8 +148,8 @@ impl Sampler {
 impl ResponseKind {
     fn new(now: Instant) -> Self {
         Self {
-            control: Release::new(now),
-            canary: Release::new(now),
+            control: ReleaseStats::new(now),
+            canary: ReleaseStats::new(now),
             headers: Baseline::default(),
             bodies: Baseline::default(),
             items: Baseline::default(),
@@ -153,21 +161,20 @@ impl ResponseKind {
     ///
     /// Each caller decides this for itself, since some callers get far more empty lists than
     /// others.
-    fn track_lists(&mut self, is_canary: bool, features: &Features) -> bool {
-        let (release, other_release) = if is_canary {
-            (&mut self.canary, &mut self.control)
-        } else {
-            (&mut self.control, &mut self.canary)
+    fn track_lists(&mut self, release: Release, features: &Features) -> bool {
+        let (stats, other_stats) = match release {
+            Release::Control => (&mut self.control, &mut self.canary),
+            Release::Canary => (&mut self.canary, &mut self.control),
         };
 
-        release.had_items = features.has_items;
+        stats.had_items = features.has_items;
         if features.has_items {
-            release.empty_streak = 0;
-        } else if features.knows_fields && other_release.had_items {
-            other_release.had_items = false;
-            release.empty_streak += 1;
+            stats.empty_streak = 0;
+        } else if features.knows_fields && other_stats.had_items {
+            other_stats.had_items = false;
+            stats.empty_streak += 1;
         }
-        features.has_items || release.empty_streak >= EMPTY_STREAK_MAX
+        features.has_items || stats.empty_streak >= EMPTY_STREAK_MAX
     }
 
     fn compare(&self, features: &Features, expects_items: bool) -> Comparison {
@@ -201,7 +208,7 @@ impl ResponseKind {
     }
 }
 
-impl Release {
+impl ReleaseStats {
     fn new(now: Instant) -> Self {
         Self {
             responses: 0.0,
@@ -277,7 +284,8 @@ mod tests {
         for second in 0..2_000 {
             for count in &mut samples {
                 let now = start + Duration::from_secs(second);
-                *count += u32::from(sampler.should_sample(KIND, false, now, random.random()));
+                *count +=
+                    u32::from(sampler.should_sample(KIND, Release::Control, now, random.random()));
             }
         }
         let is_a_tenth = |count: &u32| (150..250).contains(count);
@@ -297,13 +305,13 @@ mod tests {
         };
 
         let mut sampler = Sampler::default();
-        sampler.should_sample(KIND, false, Instant::now(), 0.0);
+        sampler.should_sample(KIND, Release::Control, Instant::now(), 0.0);
         let mut missing = BTreeSet::new();
         for (control, canary) in control.iter().cycle().zip(canary.iter().cycle()).take(100) {
-            sampler.compare(KIND, false, &read(control));
+            sampler.compare(KIND, Release::Control, &read(control));
             missing.extend(
                 sampler
-                    .compare(KIND, true, &read(canary))
+                    .compare(KIND, Release::Canary, &read(canary))
                     .unwrap_or_default()
                     .missing,
             );
@@ -336,7 +344,7 @@ mod tests {
     #[test]
     fn random_names_are_not_reported_and_take_no_room() {
         let (mut sampler, now) = (Sampler::default(), Instant::now());
-        sampler.should_sample(KIND, false, now, 0.0);
+        sampler.should_sample(KIND, Release::Control, now, 0.0);
         let features = |names: Vec<String>| Features {
             names,
             ..Features::default()
@@ -344,10 +352,10 @@ mod tests {
         for sample in 0..1_000 {
             let random = (0..100).map(|index| format!("header {sample}-{index}"));
             let names = ["header etag".to_owned()].into_iter().chain(random);
-            sampler.compare(KIND, false, &features(names.collect()));
-            sampler.should_sample((&format!("GET /{sample}"), 200), false, now, 0.0);
+            sampler.compare(KIND, Release::Control, &features(names.collect()));
+            sampler.should_sample((&format!("GET /{sample}"), 200), Release::Control, now, 0.0);
         }
-        let compared = sampler.compare(KIND, true, &features(Vec::new()));
+        let compared = sampler.compare(KIND, Release::Canary, &features(Vec::new()));
         assert_eq!(compared.unwrap().missing, ["header etag"]);
         assert_eq!(sampler.kinds[&200].len(), KINDS_MAX);
         assert_eq!(

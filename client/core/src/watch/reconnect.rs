@@ -31,6 +31,19 @@ pub struct Reconnect {
     mismatches: MismatchTracker,
 }
 
+/// The end of a watch stream, or a failure to establish one.
+#[derive(Debug, Clone, Copy)]
+pub struct Disconnect<'a> {
+    /// The replica's position in the list of endpoints.
+    pub position: usize,
+    /// When the stream ended.
+    pub at: Instant,
+    /// Why the stream ended.
+    pub reason: &'a DisconnectReason,
+    /// Whether the stream was established before it ended.
+    pub was_established: bool,
+}
+
 impl Reconnect {
     /// Creates the state for the given number of configured endpoints.
     pub fn new(endpoint_count: usize) -> Self {
@@ -53,18 +66,22 @@ impl Reconnect {
         }
     }
 
-    /// Records a disconnect from the replica at `position` and returns the delay before trying the
-    /// next one.
+    /// Records a disconnect and returns the delay before trying the next replica.
     ///
     /// Returns `None` if the stream closed because it was idle, in which case the same replica
     /// should be reused later.
     pub fn on_disconnect(
         &mut self,
-        (position, now): (usize, Instant),
-        reason: &DisconnectReason,
-        was_established: bool,
+        disconnect: Disconnect<'_>,
         rng: &mut impl Rng,
     ) -> Option<Duration> {
+        let Disconnect {
+            position,
+            at: now,
+            reason,
+            was_established,
+        } = disconnect;
+
         self.leaderless_count = match reason {
             DisconnectReason::Stale => self.leaderless_count + 1,
             DisconnectReason::LostLeader => 1,
@@ -115,8 +132,20 @@ mod tests {
     use rand::SeedableRng;
     use rand::rngs::SmallRng;
 
-    fn at() -> (usize, Instant) {
-        (0, Instant::now())
+    fn stream_ended(reason: &DisconnectReason, at: Instant) -> Disconnect<'_> {
+        Disconnect {
+            position: 0,
+            at,
+            reason,
+            was_established: true,
+        }
+    }
+
+    fn connect_failed(reason: &DisconnectReason, at: Instant) -> Disconnect<'_> {
+        Disconnect {
+            was_established: false,
+            ..stream_ended(reason, at)
+        }
     }
 
     #[test]
@@ -124,12 +153,18 @@ mod tests {
         let mut rng = SmallRng::seed_from_u64(1);
         let mut reconnect = Reconnect::new(3);
         assert!(!reconnect.accepted(Instant::now()).stale);
-        reconnect.on_disconnect(at(), &DisconnectReason::Stale, true, &mut rng);
+        reconnect.on_disconnect(
+            stream_ended(&DisconnectReason::Stale, Instant::now()),
+            &mut rng,
+        );
         assert!(!reconnect.accepted(Instant::now()).stale);
         let unreachable = DisconnectReason::Broken("refused".to_owned());
-        reconnect.on_disconnect(at(), &unreachable, false, &mut rng);
+        reconnect.on_disconnect(connect_failed(&unreachable, Instant::now()), &mut rng);
         assert!(reconnect.accepted(Instant::now()).stale);
-        reconnect.on_disconnect(at(), &DisconnectReason::GoingAway(None), true, &mut rng);
+        reconnect.on_disconnect(
+            stream_ended(&DisconnectReason::GoingAway(None), Instant::now()),
+            &mut rng,
+        );
         assert!(!reconnect.accepted(Instant::now()).stale);
     }
 
@@ -140,9 +175,9 @@ mod tests {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
         assert!(!reconnect.accepted(start).stale);
         for lost in [start, start + 60 * second] {
-            reconnect.on_disconnect((0, lost), &DisconnectReason::LostLeader, true, &mut rng);
+            reconnect.on_disconnect(stream_ended(&DisconnectReason::LostLeader, lost), &mut rng);
             let soon = lost + second / 2;
-            reconnect.on_disconnect((0, soon), &DisconnectReason::Stale, true, &mut rng);
+            reconnect.on_disconnect(stream_ended(&DisconnectReason::Stale, soon), &mut rng);
             assert!(!reconnect.accepted(soon).stale);
             assert!(reconnect.accepted(lost + second).stale);
         }
@@ -154,8 +189,9 @@ mod tests {
         let mut reconnect = Reconnect::new(3);
         let mut waits = |within| {
             let ended = DisconnectReason::GoingAway(Some(Duration::from_millis(within)));
-            let waits =
-                (0..1_000).filter_map(|_| reconnect.on_disconnect(at(), &ended, true, &mut rng));
+            let waits = (0..1_000).filter_map(|_| {
+                reconnect.on_disconnect(stream_ended(&ended, Instant::now()), &mut rng)
+            });
             let waits: Vec<u128> = waits.map(|wait| wait.as_millis()).collect();
             (waits.iter().min().copied(), waits.iter().max().copied())
         };
@@ -170,7 +206,9 @@ mod tests {
         let mut rng = SmallRng::seed_from_u64(3);
         let broken = DisconnectReason::Broken("reset".to_owned());
         let mut waits: Vec<u128> = (0..1_000)
-            .filter_map(|_| Reconnect::new(3).on_disconnect(at(), &broken, true, &mut rng))
+            .filter_map(|_| {
+                Reconnect::new(3).on_disconnect(stream_ended(&broken, Instant::now()), &mut rng)
+            })
             .map(|wait| wait.as_millis())
             .collect();
         waits.sort_unstable();
@@ -179,7 +217,9 @@ mod tests {
         // The backoff grows while no replica responds.
         let mut reconnect = Reconnect::new(3);
         let late: Vec<Duration> = (0..20)
-            .filter_map(|_| reconnect.on_disconnect(at(), &broken, false, &mut rng))
+            .filter_map(|_| {
+                reconnect.on_disconnect(connect_failed(&broken, Instant::now()), &mut rng)
+            })
             .collect();
         assert!(late[19] >= BACKOFF_MAX / 2 && late[19] <= BACKOFF_MAX);
     }

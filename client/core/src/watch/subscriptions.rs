@@ -213,15 +213,16 @@ impl Subscriptions {
     }
 
     /// Takes the unreported load for services that are no longer watched.
-    ///
-    /// If `is_closing` is set, this also includes the services still being watched.
-    pub fn take_loads(&mut self, is_closing: bool) -> Vec<Arc<Loads>> {
-        let mut loads: Vec<_> = std::mem::take(&mut self.unreported_loads)
+    pub fn take_unwatched_loads(&mut self) -> Vec<Arc<Loads>> {
+        std::mem::take(&mut self.unreported_loads)
             .into_values()
-            .collect();
-        if is_closing {
-            loads.extend(self.services().map(|watched| Arc::clone(&watched.loads)));
-        }
+            .collect()
+    }
+
+    /// Like [`Self::take_unwatched_loads`], but also includes the services still being watched.
+    pub fn take_all_loads(&mut self) -> Vec<Arc<Loads>> {
+        let mut loads = self.take_unwatched_loads();
+        loads.extend(self.services().map(|watched| Arc::clone(&watched.loads)));
         loads
     }
 

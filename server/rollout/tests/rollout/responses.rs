@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
-use trimtab_client_core::response_features::{Features, Sampler};
+use trimtab_client_core::response_features::{Features, Release, Sampler};
 use trimtab_load::rate::Fault;
 use trimtab_load::samples::SampleKey;
 use trimtab_load::service_load::ServiceLoad;
@@ -70,15 +70,17 @@ impl Caller {
         features: impl FnOnce() -> Features,
     ) {
         count(load, instance, method, row);
-        let (kind, is_canary) = (
-            (method, row.status.number() as u16),
-            instance.group().as_str() == "v2",
-        );
+        let kind = (method, row.status.number() as u16);
+        let release = if instance.group().as_str() == "v2" {
+            Release::Canary
+        } else {
+            Release::Control
+        };
         let now = self.start + Duration::from_secs_f64(60.0 * at.minute.max(0.0));
         if at.share > 0.0
             && matches!(row.status.outcome(), Outcome::Success | Outcome::Redirect)
-            && self.sampler.should_sample(kind, is_canary, now, random)
-            && let Some(comparison) = self.sampler.compare(kind, is_canary, &features())
+            && self.sampler.should_sample(kind, release, now, random)
+            && let Some(comparison) = self.sampler.compare(kind, release, &features())
         {
             let sample_key = SampleKey {
                 method: method.to_owned(),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use trimtab_load::causes::AlarmsByService;
-use trimtab_load::dependencies::{Dependencies, Requests, Source};
+use trimtab_load::dependencies::{Dependencies, Requests, Selection, Source};
 use trimtab_load::history::History;
 use trimtab_load::load::{LOAD_WINDOW, Load};
 use trimtab_load::poll::Poll;
@@ -458,8 +458,7 @@ impl Replica {
             process_id: self.process_id,
             dependencies: self.dependencies.messages(
                 Duration::from_millis(now_ms),
-                &["s".parse().unwrap()],
-                false,
+                Selection::CalledBy(&["s".parse().unwrap()]),
             ),
             ..LoadResponse::default()
         }

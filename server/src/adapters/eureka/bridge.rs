@@ -294,7 +294,7 @@ impl Bridge {
     async fn poll(&self, last_accepted: &mut AcceptedList) -> Result<(), BoxError> {
         let body = self.upstream.send(Method::GET, "", String::new()).await?;
         let body = body.ok_or(UpstreamError::ListNotFound)?;
-        let listed = long_work::run(true, || parse_list(&body))?;
+        let listed = long_work::run(|| parse_list(&body))?;
 
         // If the list has shrunk by more than half, the upstream server has probably restarted.
         // Keep the previous list until its instances have had time to re-register.
@@ -459,7 +459,7 @@ impl Upstream {
             }
             _ => {
                 let mut decompressed = Vec::new();
-                long_work::run(true, || {
+                long_work::run(|| {
                     GzDecoder::new(&body[..])
                         .take(LIST_BYTES_MAX as u64)
                         .read_to_end(&mut decompressed)

@@ -391,7 +391,7 @@ impl State {
         };
         let body = match self.encoded.get(&key) {
             Some(body) => body.clone(),
-            None => long_work::run(is_large, || encode(&self.list, key))?.into(),
+            None => long_work::run_maybe_long(is_large, || encode(&self.list, key))?.into(),
         };
 
         if changes.is_none() || self.encoded.len() < CACHED_DELTAS_MAX {

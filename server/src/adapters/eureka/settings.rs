@@ -61,9 +61,17 @@ impl TryFrom<String> for ServicePattern {
     }
 }
 
+/// Which of the flags that [`EurekaSettings`] depends on are set.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Prerequisites {
+    pub(crate) has_port: bool,
+    pub(crate) has_tls: bool,
+}
+
 impl EurekaSettings {
     /// Rejects settings that would have no effect because a required flag is missing.
-    pub(crate) fn check(self, has_port: bool, has_tls: bool) -> Result<Self, ConfigError> {
+    pub(crate) fn check(self, prerequisites: Prerequisites) -> Result<Self, ConfigError> {
+        let Prerequisites { has_port, has_tls } = prerequisites;
         let require = |setting: &'static str, needed: &'static str, is_present: bool| {
             if is_present {
                 Ok(())

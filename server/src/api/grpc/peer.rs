@@ -94,10 +94,9 @@ impl PeerService {
                 status: Some(local_status(&components.monitor).await),
                 alarms: replica::local(&components.monitor),
             }),
-            Query::Clients(request) => Answer::Clients(clients::list_local(
-                &components.monitor,
-                request.plaintext_only,
-            )),
+            Query::Clients(request) => {
+                Answer::Clients(clients::list_local(&components.monitor, request))
+            }
         })
     }
 

@@ -42,7 +42,7 @@ pub(super) async fn get(State(metrics): State<Metrics>, headers: HeaderMap) -> i
     let is_open_metrics = accepted.is_some_and(|types| types.contains("openmetrics-text"));
     let mut encoded = String::new();
     // Writing to a `String` can't fail.
-    let (content_type, _) = long_work::run(true, || {
+    let (content_type, _) = long_work::run(|| {
         if is_open_metrics {
             (OPEN_METRICS, text::encode(&mut encoded, &registry))
         } else {

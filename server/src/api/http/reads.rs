@@ -131,10 +131,8 @@ pub(crate) async fn services(
     };
     let status = components.monitor.fresh_status().await?;
     let respond = || Json(status.page(&selection)).into_response();
-    Ok(long_work::run(
-        status.services.len() > LARGE_RESPONSE_THRESHOLD,
-        respond,
-    ))
+    let is_long = status.services.len() > LARGE_RESPONSE_THRESHOLD;
+    Ok(long_work::run_maybe_long(is_long, respond))
 }
 
 pub(super) fn page_size(limit: Option<u32>, default: u32, max: u32) -> Result<usize, HttpError> {
@@ -157,7 +155,7 @@ pub(crate) async fn service(
         .describe(DescribeRequest { service })
         .await?;
     let is_long = description.instances.len() > LARGE_RESPONSE_THRESHOLD;
-    Ok(long_work::run(is_long, || {
+    Ok(long_work::run_maybe_long(is_long, || {
         Json(description).into_response()
     }))
 }
@@ -178,7 +176,9 @@ pub(crate) async fn instances(
         possibly_stale: description.possibly_stale,
     };
     let is_long = list.instances.len() > LARGE_RESPONSE_THRESHOLD;
-    Ok(long_work::run(is_long, || Json(list).into_response()))
+    Ok(long_work::run_maybe_long(is_long, || {
+        Json(list).into_response()
+    }))
 }
 
 pub(crate) async fn callers(

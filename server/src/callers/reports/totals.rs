@@ -8,7 +8,7 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use trimtab_load::dependencies::{Dependencies, Requests, Source};
+use trimtab_load::dependencies::{Dependencies, Requests, Selection, Source};
 use trimtab_load::load::{Load, TargetGroup};
 use trimtab_load::methods::Methods;
 use trimtab_load::samples::Samples;
@@ -296,7 +296,10 @@ impl Reports {
             &[]
         };
         LoadResponse {
-            dependencies: self.dependencies.lock().messages(now, callers, false),
+            dependencies: self
+                .dependencies
+                .lock()
+                .messages(now, Selection::CalledBy(callers)),
             ..self.response(services, |totals| totals.messages(now, table).collect())
         }
     }
@@ -304,7 +307,7 @@ impl Reports {
     /// Returns all dependencies with recent traffic.
     pub(crate) fn all_dependencies(&self, now: Duration) -> LoadResponse {
         LoadResponse {
-            dependencies: self.dependencies.lock().messages(now, &[], true),
+            dependencies: self.dependencies.lock().messages(now, Selection::AllRecent),
             process_id: self.process_id,
             ..LoadResponse::default()
         }

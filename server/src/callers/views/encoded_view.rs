@@ -181,7 +181,7 @@ impl PublishedView {
     fn compute_once<'a, T>(&self, value: &'a OnceLock<T>, compute: impl FnOnce() -> T) -> &'a T {
         match value.get() {
             Some(cached) => cached,
-            None => long_work::run(self.is_large(), || value.get_or_init(compute)),
+            None => long_work::run_maybe_long(self.is_large(), || value.get_or_init(compute)),
         }
     }
 

@@ -14,6 +14,7 @@ use super::{change_members, check_not_removed_since, current_members, identify_n
 use crate::cluster::Cluster;
 use crate::raft::conf_change::{Change, ChangeError};
 use crate::raft::error::ProposeError;
+use crate::raft::handle::members::ChangeOutcome;
 use crate::raft::membership::{Contact, Membership};
 
 /// Removes the member whose disk was lost and adds the waiting replica as a learner. Runs on the
@@ -48,8 +49,9 @@ pub(super) async fn readmit(
 
     let mut changed = false;
     for step in steps {
-        changed |=
+        let outcome =
             change_members(&cluster, step, &request.actor, &request.reason, &identity).await?;
+        changed |= outcome == ChangeOutcome::Applied;
     }
     Ok(ReadmitReplicaResponse {
         changed,
