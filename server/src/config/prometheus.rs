@@ -74,8 +74,12 @@ fn query_url(base: &str) -> Result<Uri, ConfigError> {
 
 /// Strips the credentials and query string from a URL so that it's safe to include in an error.
 fn redact_url(url: &str) -> &str {
-    let url = url.rsplit('@').next().unwrap_or(url);
-    url.split('?').next().unwrap_or(url)
+    let (base, query) = url.split_once(['?', '#']).unwrap_or((url, ""));
+    if query.contains('@') {
+        // Either the query contains `@` or the password contains `?`, so neither side is safe.
+        return "<redacted>";
+    }
+    base.rsplit('@').next().unwrap_or(base)
 }
 
 fn read_queries(path: &Path) -> Result<Queries, ConfigError> {
@@ -119,4 +123,22 @@ fn parse_entry(name: &str, entry: &Entry) -> Result<Query, EntryError> {
     };
     let must_not_fall = entry.must_not == Direction::Fall;
     Ok(Query::new(&entry.query, window, must_not_fall)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redacted_url_contains_no_secrets() {
+        for (url, expected) in [
+            ("http://h:9090", "http://h:9090"),
+            ("http://user:SECRET@h/?token=SECRET", "h/"),
+            ("http://h/#SECRET", "http://h/"),
+            ("http://h/?user=a@b&token=SECRET", "<redacted>"),
+            ("http://user:SECRET?x@h/", "<redacted>"),
+        ] {
+            assert_eq!(redact_url(url), expected);
+        }
+    }
 }
