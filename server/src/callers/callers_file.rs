@@ -42,21 +42,25 @@ pub(super) async fn persist_loop(callers: Arc<Callers>, data_dir: PathBuf) {
         let started = Instant::now();
         let poller = Arc::clone(&callers.poller);
         let directory = data_dir.clone();
-        let save = move || {
-            let losses = poller.losses_to_persist();
-            if saved_losses.as_ref() != Some(&losses) {
-                write(&directory, &losses);
-            }
-            losses
-        };
+        let save = move || save_if_changed(&directory, saved_losses, poller.losses_to_persist());
         // Await the write even during shutdown, so that it can't outlive this task.
-        saved_losses = spawn_blocking(save).await.ok();
+        saved_losses = spawn_blocking(save).await.ok().flatten();
 
         let delay = sleep(SAVE_INTERVAL.max(started.elapsed() * SAVE_INTERVAL_FACTOR));
         if stop.run_until_cancelled(delay).await.is_none() {
             return;
         }
     }
+}
+
+/// Writes `losses` unless they match `saved`. Returns the saved counts, or `None` on failure.
+fn save_if_changed(
+    directory: &Path,
+    saved: Option<Vec<Loss>>,
+    losses: Vec<Loss>,
+) -> Option<Vec<Loss>> {
+    let is_saved = saved.as_ref() == Some(&losses) || write(directory, &losses);
+    is_saved.then_some(losses)
 }
 
 /// Reads the saved counts, returning an empty list if the file is missing or corrupt.
@@ -73,8 +77,10 @@ pub fn read(directory: &Path) -> Vec<Loss> {
     })
 }
 
-/// Replaces the file. Failures are only logged, because the other replicas have the same counts.
-pub fn write(directory: &Path, losses: &[Loss]) {
+/// Replaces the file and returns whether it succeeded.
+///
+/// Failures are logged but not fatal, because the other replicas have the same counts.
+pub fn write(directory: &Path, losses: &[Loss]) -> bool {
     let losses = losses.iter().map(Into::into).collect();
     let payload = CallersFile { losses }.encode_to_vec();
     let mut bytes = trimtab_proto::checksum(&payload).to_le_bytes().to_vec();
@@ -82,7 +88,9 @@ pub fn write(directory: &Path, losses: &[Loss]) {
 
     if let Err(error) = replace_file(&directory.join(CALLERS_FILE), &bytes) {
         warn!(%error, "failed to save caller counts");
+        return false;
     }
+    true
 }
 
 fn decode(bytes: &[u8]) -> Option<Vec<Loss>> {
@@ -101,6 +109,18 @@ mod tests {
 
     use super::*;
     use crate::callers::wait_after_loss::Cause;
+
+    #[test]
+    fn failed_save_is_retried() {
+        let parent = tempfile::tempdir().expect("a directory");
+        let directory = parent.path().join("missing");
+        let saved = save_if_changed(&directory, None, Vec::new());
+        assert!(saved.is_none());
+
+        fs::create_dir(&directory).expect("created");
+        assert!(save_if_changed(&directory, saved, Vec::new()).is_some());
+        assert!(directory.join(CALLERS_FILE).exists());
+    }
 
     #[test]
     fn file_is_read_whole_or_not_at_all() {
