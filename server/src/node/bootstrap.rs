@@ -192,7 +192,7 @@ async fn wait_for_former_cluster(
     } else {
         Duration::ZERO
     };
-    server.set_waiting_for("received a message that may be from a previous cluster");
+    server.set_waiting_for("possible messages from a previous cluster");
     let member = server
         .wait_for_contact(cluster_id(initial_members), wait)
         .await?;
