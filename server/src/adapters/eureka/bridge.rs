@@ -124,6 +124,8 @@ enum UpstreamError {
     ListNotFound,
     #[error("server lists {current} instances, down from {previous}, and may have restarted")]
     ListShrank { current: usize, previous: usize },
+    #[error("decompressed response exceeds the limit of {bytes_max} bytes")]
+    TooLarge { bytes_max: usize },
 }
 
 impl Bridge {
@@ -458,16 +460,23 @@ impl Upstream {
                 Ok(Some(body.into()))
             }
             _ => {
-                let mut decompressed = Vec::new();
-                long_work::run(|| {
-                    GzDecoder::new(&body[..])
-                        .take(LIST_BYTES_MAX as u64)
-                        .read_to_end(&mut decompressed)
-                })?;
+                let decompressed = long_work::run(|| decompress(&body, LIST_BYTES_MAX))?;
                 Ok(Some(decompressed))
             }
         }
     }
+}
+
+/// Decompresses a gzip body, failing if the result is larger than `bytes_max`.
+fn decompress(body: &[u8], bytes_max: usize) -> Result<Vec<u8>, BoxError> {
+    let mut decompressed = Vec::new();
+    GzDecoder::new(body)
+        .take(bytes_max as u64 + 1)
+        .read_to_end(&mut decompressed)?;
+    if decompressed.len() > bytes_max {
+        return Err(UpstreamError::TooLarge { bytes_max }.into());
+    }
+    Ok(decompressed)
 }
 
 fn unmigrated_warning(service: &ServiceName, count: usize) -> String {
@@ -475,4 +484,23 @@ fn unmigrated_warning(service: &ServiceName, count: usize) -> String {
         "{service} still has instances on the old Eureka server ({count}); they receive traffic \
          as part of the highest-weighted group"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::Compression;
+    use flate2::read::GzEncoder;
+
+    use super::*;
+
+    #[test]
+    fn oversized_gzip_body_is_rejected() {
+        let mut body = Vec::new();
+        GzEncoder::new(&b"12345"[..], Compression::fast())
+            .read_to_end(&mut body)
+            .expect("compressed");
+        assert_eq!(decompress(&body, 5).expect("within the limit"), b"12345");
+        let error = decompress(&body, 4).expect_err("over the limit");
+        assert!(error.to_string().contains("limit of 4 bytes"), "{error}");
+    }
 }
