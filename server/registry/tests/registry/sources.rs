@@ -148,6 +148,18 @@ fn only_the_difference_is_written_and_an_equal_set_changes_nothing() {
 }
 
 #[test]
+fn long_reasons_count_toward_the_batch_size() {
+    let pods = (0..2_000).map(|number| SyncedInstance {
+        reason: Reason::parse(&"x".repeat(512)).unwrap(),
+        ..pod("v1", &format!("i{number}"), Status::Suspect)
+    });
+    let world = World::default();
+    for part in world.registry.plan_sync(set("a", "s", pods.collect())) {
+        assert!(Command::SyncInstances(part).encode().len() < 512 << 10);
+    }
+}
+
+#[test]
 fn large_sync_is_split_but_treated_as_one_set() {
     let metadata = Metadata::new([("key".to_owned(), "x".repeat(500))].into()).unwrap();
     let large = |number: usize| SyncedInstance {

@@ -110,6 +110,7 @@ fn estimate_encoded_size(instance: &SyncedInstance) -> usize {
         instance.zone.as_str(),
         instance.namespace.as_str(),
         instance.workload.as_str(),
+        instance.reason.as_str(),
         instance
             .tls_identity
             .as_ref()
