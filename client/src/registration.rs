@@ -299,6 +299,8 @@ impl Registration {
 
     /// Sets whether the instance is ready for traffic.
     ///
+    /// After [`stop_traffic`](Self::stop_traffic), the instance keeps draining regardless.
+    ///
     /// # Errors
     ///
     /// Returns [`Error::Unavailable`] or [`Error::UnknownOutcome`] if no replica responds within 5

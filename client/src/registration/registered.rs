@@ -66,10 +66,16 @@ impl RegisteredInstance {
         }
     }
 
-    /// Sets the status to send in subsequent registrations and status updates.
+    /// Sets the status to send in subsequent registrations and status updates. Has no effect once
+    /// the instance is draining.
     pub(crate) fn set_desired_status(&self, status: InstanceStatus, reason: &str) {
+        let mut request = self.request();
+        if instance_status(&request) == InstanceStatus::Draining {
+            return;
+        }
+
         *self.reason.lock() = reason.chars().take(REASON_LENGTH_MAX).collect();
-        if let Some(instance) = &mut self.request().instance {
+        if let Some(instance) = &mut request.instance {
             instance.status = status.into();
         }
     }

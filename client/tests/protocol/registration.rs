@@ -49,6 +49,17 @@ async fn registration_applies_builder_settings_and_readiness_changes() {
 }
 
 #[tokio::test]
+async fn readiness_change_does_not_undo_a_drain() {
+    let (registry, client) = start().await;
+    let registration = instance(&client, "a").start().await.unwrap();
+    registration.stop_traffic(Duration::ZERO).await.unwrap();
+
+    registration.set_readiness(Readiness::Ready).await.unwrap();
+    let status = registry.clients().registrations[0].instance.status();
+    assert_eq!(status, InstanceStatus::Draining);
+}
+
+#[tokio::test]
 async fn instance_that_lost_its_lease_registers_again_with_its_last_status() {
     let (registry, client) = start().await;
     let registration = instance(&client, "a").starting().start().await.unwrap();
