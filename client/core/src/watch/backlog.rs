@@ -110,7 +110,7 @@ fn merge(merged: &mut ViewDelta, later_deltas: Vec<ViewDelta>) {
             statuses: _,
             removed_instances: _,
             address_reuse_revision,
-            ack_after_ms: _,
+            ack_after_ms,
             rules,
             bucket_order,
             canary,
@@ -127,6 +127,7 @@ fn merge(merged: &mut ViewDelta, later_deltas: Vec<ViewDelta>) {
         merged.canary = canary.or(merged.canary.take());
         merged.route_revision = route_revision.max(merged.route_revision);
         merged.address_reuse_revision = address_reuse_revision.max(merged.address_reuse_revision);
+        merged.ack_after_ms = ack_after_ms.min(merged.ack_after_ms);
 
         // Within one delta, group removals are applied before group updates. An earlier update
         // would therefore bring a removed group back, so discard such updates.
@@ -163,5 +164,21 @@ fn move_instances(delta: &mut ViewDelta, changes: &mut BTreeMap<String, Instance
                 changes.insert(id, InstanceChange::Status(status));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merged_delta_keeps_the_shortest_ack_delay() {
+        let delta = |ack_after_ms| ViewDelta {
+            ack_after_ms,
+            ..ViewDelta::default()
+        };
+        let mut merged = delta(5_000);
+        merge(&mut merged, vec![delta(0), delta(3_000)]);
+        assert_eq!(merged.ack_after_ms, 0);
     }
 }
