@@ -211,10 +211,7 @@ async fn wait_for_retirement(
                 retirement.update(status, groups, is_past_stream_deadline);
             }
             // Tearing down the last group deletes the service.
-            Err(Error::NotFound(_)) => {
-                retirement.complete = true;
-                retirement.remaining.clear();
-            }
+            Err(Error::NotFound(_)) => retirement.mark_service_deleted(),
             Err(error) if error.is_transient() => {}
             Err(error) => return Err(error.into()),
         }
@@ -269,6 +266,12 @@ impl Retirement {
             .all(|detail| detail.origin.is_some() || is_eureka_instance(detail));
         let is_unused = self.in_flight == 0 || is_past_stream_deadline;
         self.complete = is_gone || (is_retiring && cannot_be_stopped && is_unused);
+    }
+
+    fn mark_service_deleted(&mut self) {
+        self.complete = true;
+        self.in_flight = 0;
+        self.remaining.clear();
     }
 
     fn finish(&self, groups: &str, context: &Context) -> Result<(), CliError> {
@@ -373,4 +376,20 @@ fn remaining_table(remaining: &[InstanceDetail]) -> String {
         ]);
     }
     table.render().trim_end().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleted_service_has_no_requests_in_flight() {
+        let mut retirement = Retirement {
+            in_flight: 3,
+            ..Retirement::default()
+        };
+        retirement.mark_service_deleted();
+        assert!(retirement.complete);
+        assert_eq!(retirement.in_flight, 0);
+    }
 }
