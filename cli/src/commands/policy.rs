@@ -142,7 +142,7 @@ pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliE
 
 /// Warns about connected callers that don't support one of the policy's settings.
 async fn warn_unsupported(context: &Context, service: &str) {
-    let warnings = match context.admin.describe(service).await {
+    let warnings: Vec<String> = match context.admin.describe(service).await {
         Ok(status) => {
             let unsupported = status.unsupported.iter().map(format_unsupported_setting);
             unsupported.chain(status.warnings.iter().cloned()).collect()
@@ -151,7 +151,9 @@ async fn warn_unsupported(context: &Context, service: &str) {
             "failed to check which callers support the policy: {error}"
         )],
     };
-    context.output.warnings(&warnings);
+    for warning in &warnings {
+        context.output.warn(warning);
+    }
 }
 
 fn format_unsupported_setting(unsupported: &UnsupportedSetting) -> String {

@@ -94,7 +94,7 @@ pub(crate) async fn run(args: &RulesArgs, context: &Context) -> Result<(), CliEr
             && rules == current.rules
         {
             let warning = format!("{} has no rule for `{condition}`", args.service);
-            context.output.warnings(&[warning]);
+            context.output.warn(&warning);
         }
 
         ServiceShift {

@@ -50,6 +50,11 @@ catalog  path-prefix /beta/ to v2                   1      -
     assert!(history.contains(removal), "{history}");
     let again = run("rules catalog --path-prefix /beta/ --remove");
     assert!(again.stderr.contains("has no rule for"), "{}", again.stderr);
+    let stderr = run("rules catalog --path-prefix /beta/ --remove --output=json").stderr;
+    assert!(
+        stderr.contains(r#"{"warning":"catalog has no rule"#),
+        "{stderr}"
+    );
 
     print("rollback catalog v2");
     assert!(print("rules catalog").contains("no rules"));
