@@ -196,11 +196,7 @@ fn is_same_instance(a: &Instance, b: &Instance) -> bool {
 /// Converts the selected remote release's instances into members of the link's group.
 fn to_imported_instances(link: &str, view: &View) -> InstanceSet {
     let imported = release::to_import(view).into_iter().map(|instance| {
-        // Prefix the ID with the link's name to avoid collisions with local instances. IDs can be
-        // addresses, whose colons and brackets aren't valid in a name.
-        let id = instance.id.replace([':', '[', ']'], "-");
-        let id: String = format!("{link}.{id}").chars().take(ID_BYTES_MAX).collect();
-
+        let id = imported_id(link, &instance.id);
         let mut metadata = instance.metadata.clone();
         metadata.retain(|key, _| !EXCLUDED_METADATA_KEYS.contains(&key.as_str()));
         SourceInstance {
@@ -217,6 +213,19 @@ fn to_imported_instances(link: &str, view: &View) -> InstanceSet {
         }
     });
     imported.collect()
+}
+
+/// Prefixes a remote ID with the link's name to avoid collisions with local instances.
+fn imported_id(link: &str, remote_id: &str) -> String {
+    // IDs can be addresses, whose colons and brackets aren't valid in a name.
+    let mut id = format!("{link}.{}", remote_id.replace([':', '[', ']'], "-"));
+    if id.len() > ID_BYTES_MAX {
+        // The checksum keeps truncated IDs distinct.
+        let suffix = format!("-{:016x}", trimtab_proto::checksum(remote_id.as_bytes()));
+        id = id.chars().take(ID_BYTES_MAX - suffix.len()).collect();
+        id.push_str(&suffix);
+    }
+    id
 }
 
 impl Link {
@@ -273,5 +282,20 @@ impl Link {
                 }
                 _ => false,
             });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn truncated_ids_stay_distinct() {
+        let stem = "a".repeat(ID_BYTES_MAX - 1);
+        let first = imported_id("link.west", &format!("{stem}1"));
+        let second = imported_id("link.west", &format!("{stem}2"));
+        assert_ne!(first, second);
+        assert_eq!(first.len(), ID_BYTES_MAX);
+        assert_eq!(imported_id("link.west", "host:80"), "link.west.host-80");
     }
 }
