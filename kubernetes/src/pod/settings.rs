@@ -204,7 +204,13 @@ fn probe_paths(pod: &Pod) -> Option<String> {
         .flat_map(|container| [&container.readiness_probe, &container.liveness_probe]);
     let paths =
         probes.filter_map(|probe| metrics_endpoint::parse(probe.http_get.path.split('?').next()?));
-    let distinct: BTreeSet<_> = paths.map(|(_, path)| path).take(2).collect();
+    let mut distinct = BTreeSet::new();
+    for (_, path) in paths {
+        distinct.insert(path);
+        if distinct.len() == 2 {
+            break;
+        }
+    }
     if distinct.is_empty() {
         return None;
     }

@@ -292,6 +292,19 @@ fn last_exit_is_the_newest_of_all_containers() {
 }
 
 #[test]
+fn repeated_probe_path_counts_once_toward_the_limit() {
+    let container = |path: &str| {
+        let probe = json!({ "httpGet": { "path": path } });
+        json!({ "readinessProbe": probe, "livenessProbe": probe })
+    };
+    let pod = json!({
+        "metadata": { "annotations": { "trimtab/port": "80", "trimtab/metrics": "/metrics" } },
+        "spec": { "containers": [container("/proxy"), container("/up"), container("/extra")] },
+    });
+    assert_eq!(instance(pod).metadata["trimtab.probes"], "/proxy,/up");
+}
+
+#[test]
 fn annotations_set_the_metrics_endpoint() {
     let probe = json!({ "httpGet": { "path": "/up?full" } });
     let container = json!({ "ports": [{ "containerPort": 80 }], "livenessProbe": probe });
