@@ -22,6 +22,7 @@ Pod annotations:
   trimtab/port         Port number or name. Optional if the Pod has one container and one TCP port
   trimtab/capacity     Relative weight within the group, 1 to 10000 [default: 100]
   trimtab/protocol     http1 or http2
+  trimtab/metrics      Metrics endpoint: /PATH, :PORT/PATH or off [default: from prometheus.io/*]
   trimtab/serves-tls   Whether the Pod serves TLS with the role service/SERVICE [default: false]
 
 Argo Rollout annotations:
