@@ -334,3 +334,22 @@ async fn server_keeps_its_certificate_if_the_new_one_is_only_for_clients() {
     let seen = handshake(&client, &server, Expected::HostName).await;
     assert_eq!(seen.expect("accepted"), "spiffe://corp/new");
 }
+
+#[tokio::test]
+async fn server_rejects_client_certificate_from_untrusted_ca() {
+    let (ours, theirs) = (Ca::new("ours"), Ca::new("theirs"));
+    let (our_root, their_root) = (ours.root(LONG), theirs.root(LONG));
+    let both_roots = [our_root.as_str(), their_root.as_str()];
+    // The client trusts both CAs, so only the server can reject the handshake.
+    let client = Directory::new(&theirs.issue("client", VALID, BOTH), &[], &both_roots);
+    let leaf = ours.issue("server", VALID, BOTH);
+
+    let trusting = Directory::new(&leaf, &[], &both_roots);
+    let done = handshake(&client.load(), &trusting.load(), Expected::HostName).await;
+    assert_eq!(done.expect("accepted"), "spiffe://corp/client");
+
+    let strict = Directory::new(&leaf, &[], &[&our_root]);
+    let done = handshake(&client.load(), &strict.load(), Expected::HostName).await;
+    let (_, server_error) = done.expect_err("rejected");
+    assert!(!server_error.is_empty());
+}
