@@ -180,8 +180,9 @@ const BOUNDS: &[Bound] = &[
         row("pick", pick::MANY, pick::TIME),
         Below(TimesRow(1.5, row("pick", pick::FEW, pick::TIME))),
     ),
-    // Unlike a tonic channel, the balancer records every request for load reports. This overhead is
-    // relatively larger at high concurrency, where system calls are amortized.
+    // Allow the balancer more CPU than a plain tonic channel, because it also records every request
+    // for load reports. The allowance is larger at high concurrency: requests then share system
+    // calls and cost less, so recording makes up more of the total.
     bound(
         row(PICK, REQUEST_1, pick::BALANCER),
         Below(TimesRow(1.1, row(PICK, REQUEST_1, pick::CHANNEL))),

@@ -20,8 +20,8 @@ use crate::output::{Color, Format};
 /// How long a change waits for acks if `--timeout` is not set.
 pub(crate) const WAIT_DEFAULT: Duration = Duration::from_secs(30);
 
-/// The value that `--tls` takes when no directory is given. Only `demo` accepts that form, and
-/// generates its own certificates.
+/// Placeholder value for a bare `--tls` with no directory. Only `trimtab demo` accepts a bare
+/// `--tls`, which tells it to generate its own certificates.
 const NO_DIRECTORY: &str = "DIR";
 
 /// Flags accepted by every command.

@@ -47,8 +47,10 @@ pub(crate) struct RegistrationArgs {
     pub(crate) serves_tls: bool,
 }
 
-/// This limit and those below mirror the registry's, so that bad flags fail before the application
-/// starts.
+/// Maximum length of a service or group name.
+///
+/// This limit and those below are copies of the registry's, so that the CLI can reject an invalid
+/// flag before it starts the application.
 pub(crate) const NAME_BYTES_MAX: usize = 63;
 const ID_BYTES_MAX: usize = 253;
 const CAPACITY_RANGE: RangeInclusive<u32> = 1..=10_000;

@@ -65,8 +65,11 @@ fn find_replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChan
 
 /// Returns whether the settings that `original` applied are no longer in effect after `later`.
 ///
-/// Only one part of the route is compared. If `original` changed the weights, those are compared.
-/// Otherwise, the comparison uses any rules that `original` added or removed, or else the policy.
+/// Compares only one part of the route, using the first case that applies:
+///
+/// - If `original` created the route or changed the weights, compares the weights.
+/// - If it changed the rules, looks for an added rule that is gone or a removed one that is back.
+/// - Otherwise, compares the policy.
 fn replaces(later: &RouteChange, original: &RouteChange) -> bool {
     let intended = original.after();
     let current = later.after();

@@ -92,9 +92,9 @@ fn find_conflict(responses: &BTreeMap<SocketAddr, GetReplicaIdResponse>) -> Opti
             .or_default()
             .push(address.to_string());
 
-        // The same cluster and replica IDs may appear twice if one process listens on several
-        // addresses. If the process IDs differ, however, two replicas were started from copies of
-        // one data directory.
+        // Detect two replicas that were started from copies of one data directory: they report the
+        // same cluster and replica IDs, but different process IDs. If the process IDs match too,
+        // it's just one replica listening on several addresses.
         let duplicate = replicas.insert((response.cluster_id, id), (address, response.process_id));
         if let Some((other, process_id)) = duplicate
             && process_id != response.process_id

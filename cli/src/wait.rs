@@ -20,8 +20,8 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// How often to check that the change hasn't been overwritten.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A wait can continue after all connected callers have acked. The summary only mentions the extra
-/// time if it's at least this long.
+/// The shortest extra wait that the summary mentions. This is time that the command keeps waiting
+/// after all connected callers have acked, for example for other callers to reconnect.
 const EXTRA_WAIT_SHOWN_MIN: Duration = Duration::from_secs(1);
 
 const TIMEOUT_HINT: &str = "the change was applied. Increase --timeout to wait longer, or inspect the callers with \
@@ -253,8 +253,10 @@ impl AckReport {
         )
     }
 
-    /// Returns a message suffix that explains why the wait outlasts the connected callers' acks, if
-    /// it does.
+    /// Explains why the command keeps waiting after the connected callers have acked.
+    ///
+    /// Returns a suffix for the message, such as "; waiting for 2 to reconnect", or an empty string
+    /// if there is nothing to explain.
     fn wait_reason(&self) -> String {
         let waited = self.elapsed().saturating_sub(self.propagation());
         if !self.extra_wait().is_zero() {

@@ -127,8 +127,9 @@ pub(crate) struct Call {
     last_failure: Option<LastFailure>,
     /// The last attempt's endpoint, if that attempt failed without a response.
     failed_endpoint: Option<Arc<Endpoint>>,
-    /// Dropping the channel can trigger the final load report. This field is declared last so that
-    /// the attempts are dropped first, and their outcomes are included in that report.
+    /// The service's routing state. This must be the last field, so that it's dropped after the
+    /// attempts. Dropping the channel can trigger the final load report, which should include their
+    /// outcomes.
     channel: Arc<ServiceChannel>,
 }
 
@@ -342,9 +343,9 @@ impl Call {
             self.body.restore(unsent);
         }
 
-        // `NotSent` isn't counted as an error, on the assumption that the request can be resent. If
-        // the body was already consumed, resending is impossible, so record a lost connection
-        // instead.
+        // If the attempt wasn't sent but its body has been consumed, record a lost connection so
+        // that it counts as an error. Load reports ignore `NotSent` because such a request can
+        // normally be resent, but this one can't.
         if failure.outcome == Outcome::NotSent && !self.body.is_available() {
             failure.outcome = Outcome::ConnectionLost;
         }
@@ -354,9 +355,9 @@ impl Call {
             failure.outcome,
             Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost
         ) {
-            // A hedge that is still in flight serves as this failure's retry, so record the retry
-            // now. With no hedge, save the endpoint so that `mark_retried` can record a retry if
-            // one is sent.
+            // Track whether this failure gets retried. If no other attempt is in flight, we don't
+            // know yet, so save the endpoint for `mark_retried`. Otherwise, the other attempt
+            // serves as the retry, so record it now.
             if self.attempts.is_empty() {
                 self.failed_endpoint = Some(Arc::clone(&endpoint));
             } else {

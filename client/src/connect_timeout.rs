@@ -29,6 +29,11 @@ impl ConnectTimeout {
         *self.current.lock()
     }
 
+    /// Restores the initial timeout.
+    pub(crate) fn reset(&self) {
+        *self.current.lock() = Self::INITIAL;
+    }
+
     /// Sets the next timeout to twice the last attempt's duration, within bounds.
     pub(crate) fn record(&self, elapsed: Duration) {
         *self.current.lock() = elapsed.saturating_mul(2).clamp(Self::INITIAL, self.max);

@@ -195,6 +195,7 @@ impl PickedEndpoint {
     }
 
     /// Returns `true` if the endpoint should no longer receive new requests.
+    ///
     /// An endpoint is withdrawn when it's draining, removed, ejected or unreachable, or when its
     /// group's weight drops to zero. Finish the current request, then close the connection. This
     /// method reflects a route change before the client acks the new route.

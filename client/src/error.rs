@@ -25,6 +25,7 @@ pub enum Error {
 
     /// A safety check rejected the change, but the cause is temporary. Nothing was applied, and a
     /// retry may succeed.
+    ///
     /// This happens when too few instances are ready, a group is still in use or a replica is
     /// lagging.
     #[error("{0}")]

@@ -10,9 +10,10 @@ use trimtab_client_core::caller_info::CallerInfo;
 /// Publishes this process's caller info, updating its release as instances start.
 #[derive(Debug)]
 pub(crate) struct LocalRelease {
+    /// The caller info, whose `part_of` field holds the release as `SERVICE/GROUP`.
     caller: watch::Sender<Arc<CallerInfo>>,
     /// The release from the builder or the environment, or empty if neither sets one.
-    configured: String,
+    configured_release: String,
     /// Whether the release was set explicitly, in which case instances don't override it.
     is_fixed: bool,
     /// The distinct `SERVICE/GROUP` values of the started instances. Holds at most two, since it
@@ -23,7 +24,7 @@ pub(crate) struct LocalRelease {
 impl LocalRelease {
     pub(crate) fn new(caller: Arc<CallerInfo>, is_fixed: bool) -> Self {
         Self {
-            configured: caller.part_of.clone(),
+            configured_release: caller.part_of.clone(),
             caller: watch::Sender::new(caller),
             is_fixed,
             instance_releases: Mutex::default(),
@@ -35,29 +36,30 @@ impl LocalRelease {
     }
 
     /// Attributes outgoing requests to the release of an instance that this client has started.
+    ///
     /// If the client's instances belong to different releases, the attribution would be ambiguous,
     /// so the configured release is used instead.
     pub(crate) fn record_instance_start(&self, service: &str, group: &str) {
-        let release = format!("{service}/{group}");
+        let instance_release = format!("{service}/{group}");
         let mut instance_releases = self.instance_releases.lock();
         let is_ambiguous = instance_releases.len() > 1;
         if self.is_fixed || is_ambiguous {
             return;
         }
 
-        let is_new = instance_releases.insert(release.clone());
+        let is_new = instance_releases.insert(instance_release.clone());
         if !is_new {
             return;
         }
 
-        let part_of = if instance_releases.len() == 1 {
-            release
+        let caller_release = if instance_releases.len() == 1 {
+            instance_release
         } else {
-            self.configured.clone()
+            self.configured_release.clone()
         };
-        if self.caller.borrow().part_of != part_of {
+        if self.caller.borrow().part_of != caller_release {
             self.caller
-                .send_modify(|caller| Arc::make_mut(caller).part_of = part_of);
+                .send_modify(|caller| Arc::make_mut(caller).part_of = caller_release);
         }
     }
 }

@@ -21,7 +21,7 @@ use trimtab_proto::v1::registration_client::RegistrationClient;
 use crate::client_inner::ClientInner;
 use crate::error::Error;
 use crate::registration::caller_acks::wait_for_acks;
-use crate::registration::leases::{Key, Lease};
+use crate::registration::leases::{InstanceKey, Lease};
 use crate::registration::registered::{NO_TIMEOUT, RegisteredInstance};
 use crate::registry::failed_attempt::Retry;
 use crate::registry::replicas::DEFAULT_TIMEOUT;
@@ -78,6 +78,7 @@ pub struct Drained {
 
 /// A handle that keeps an instance registered until you drain or deregister the instance, or drop
 /// the handle.
+///
 /// The lease is renewed in the background. If the lease is lost, the instance automatically
 /// re-registers. Dropping the handle stops the renewals. Callers then start preferring other
 /// instances, and the registry removes the instance when its TTL expires.
@@ -161,6 +162,7 @@ impl RegistrationBuilder {
     }
 
     /// Identifies the process listening at the address. Defaults to the current process.
+    ///
     /// When registering other processes, give each a random number. With 0, the registry tells
     /// processes apart by instance ID instead. If a different process registers the same address
     /// and the old instance has stopped sending keepalives, the registry removes the old instance
@@ -238,7 +240,7 @@ impl RegistrationBuilder {
         }
 
         self.instance.id = self.id.unwrap_or_else(|| self.instance.address.clone());
-        let lease = Arc::new(Lease::new(Key {
+        let lease = Arc::new(Lease::new(InstanceKey {
             service: self.request.service.clone(),
             instance_id: self.instance.id.clone(),
         }));
@@ -349,6 +351,7 @@ impl Registration {
     }
 
     /// Waits until an operator takes the instance out of rotation with `trimtab instance drain`.
+    ///
     /// A drain issued before this process started also counts. The client logs a warning for each
     /// drain.
     #[doc(hidden)]
@@ -371,7 +374,7 @@ impl Registration {
     /// registry recovers.
     #[doc(hidden)]
     pub async fn registry_unavailable(&self) -> String {
-        let mut unavailable = self.instance.client.leases().unavailable();
+        let mut unavailable = self.instance.client.leases().keepalive_error();
         let reason = unavailable.wait_for(Option::is_some).await;
         // The wait can't fail, because `self` keeps the sender alive.
         reason
@@ -383,7 +386,7 @@ impl Registration {
     /// Waits until the registry is responding to keepalives.
     #[doc(hidden)]
     pub async fn registry_available(&self) {
-        let mut unavailable = self.instance.client.leases().unavailable();
+        let mut unavailable = self.instance.client.leases().keepalive_error();
         let _ = unavailable.wait_for(Option::is_none).await;
     }
 

@@ -191,7 +191,7 @@ impl ServiceChannel {
         let _ = version.wait_for(|_| !self.accepts_requests(endpoint)).await;
     }
 
-    /// Records in the load report if the weights would have sent this request to an unreachable
+    /// Counts this request in the load report if the weights would have sent it to an unreachable
     /// group. Call this once per request, before the first pick.
     pub(crate) fn count_if_unreachable(
         &self,
@@ -337,6 +337,7 @@ impl ServiceChannel {
 
 impl Shared {
     /// Picks an endpoint without waiting.
+    ///
     /// This holds a reference to the picker until the request is counted as in flight. The worker
     /// waits for that reference, so it doesn't ack a new view while this request is still being
     /// routed with the old view.

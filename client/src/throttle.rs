@@ -10,9 +10,10 @@ const DELAY_FACTOR: u32 = 3;
 
 const DELAY_MAX: Duration = Duration::from_millis(250);
 
-/// Returns how long to sleep after work that began at `started`.
+/// Returns how long to sleep after work that began at `started`, or `None` if the work was quick.
 ///
-/// For scale, each update to a service with 20,000 instances takes tens of milliseconds.
+/// Sleeping limits the CPU time spent on updates, each of which takes tens of milliseconds for a
+/// service with 20,000 instances.
 pub(crate) fn throttle_delay(started: Instant) -> Option<Duration> {
     let work = started.elapsed();
     (work >= WORK_MIN).then(|| (work * DELAY_FACTOR).min(DELAY_MAX))

@@ -173,8 +173,8 @@ impl Controller {
             .ok()?;
         let mut status = self.admin.describe(name).await.inspect_err(log).ok()?;
 
-        // The sync controller never starts a bake. Ignore bakes, so that any route change they make
-        // is treated like a manual change.
+        // Ignore bakes. The sync controller never starts one, so it treats a bake's route changes
+        // like any other manual change.
         list.rollouts.retain(|rollout| !rollout.plan().is_bake);
         status.rollout.take_if(|rollout| rollout.plan().is_bake);
 

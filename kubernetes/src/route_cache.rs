@@ -17,9 +17,10 @@ pub(crate) struct RouteCache {
     cluster: Option<Cluster>,
     /// Routes from the current cluster, by service.
     current_routes: HashMap<String, CachedRoute>,
-    /// Routes from earlier clusters that haven't been reported to the current cluster yet. The
-    /// current cluster may send a route that it guessed or restored from a backup, and that route
-    /// must not overwrite these.
+    /// Routes from earlier clusters that haven't been reported to the current cluster yet.
+    ///
+    /// They're kept apart from `current_routes` so that they aren't overwritten when the current
+    /// cluster sends a route that it guessed or restored from a backup.
     unreported_routes: HashMap<String, CachedRoute>,
 }
 

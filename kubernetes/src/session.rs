@@ -126,15 +126,15 @@ impl Session {
                 .collect(),
         };
 
-        // The registry uses the last heartbeat to decide which instances a set may remove, so a
-        // changed heartbeat must go out before any more sets.
+        // Send a changed heartbeat before any more instance sets. The heartbeat says which
+        // namespaces are readable, and the registry only removes instances from those namespaces.
         let has_changed = self
             .heartbeat
             .as_ref()
             .is_none_or(|sent| sent.value != heartbeat);
         if has_changed {
-            // Resend every set. The registry keeps an unreadable namespace's instances, so once the
-            // namespace is readable again, even an unchanged set may remove some.
+            // Resend every set, even unchanged ones. If a namespace has become readable again, the
+            // registry can now remove the stale instances that it kept in the meantime.
             self.sets.clear();
             self.services = None;
         } else if self.heartbeat_due().is_some_and(|due| now < due) {

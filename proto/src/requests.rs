@@ -5,6 +5,8 @@ mod status;
 
 pub use self::status::{Outcome, Status};
 
-/// Number of bucket sets. A sticky request belongs to the set given by the last digit of its bucket
-/// number.
+/// Number of bucket sets.
+///
+/// Load reports count sticky requests per set of buckets, rather than per bucket. A bucket's set is
+/// the last digit of its number, so bucket 4711 is in set 1.
 pub const BUCKET_SETS: u8 = 10;

@@ -1,5 +1,7 @@
-//! Detects route settings that were added in a newer release. prost drops unknown fields while
-//! decoding, so a route with such settings no longer matches the replica's checksums.
+//! Checksums that let a client detect route settings added in a newer Trimtab release.
+//!
+//! The replica sends checksums of a route's policy and rules, and the client recomputes them. prost
+//! drops unknown fields while decoding, so a mismatch means that the client has lost a setting.
 
 use prost::Message as _;
 

@@ -64,6 +64,7 @@ mod ports;
 /// Grace period for in-flight requests during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Why a replica failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error("failed to listen on {address}: {source}")]
@@ -90,8 +91,11 @@ pub enum NodeError {
 /// An error from Raft or an essential task that stopped the replica.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct FatalError(String);
+pub struct NodeFailure(String);
 
+/// A running replica: Raft, the components built on it and the ports that they serve.
+///
+/// Call [`Node::shutdown`] to stop it gracefully.
 #[derive(Debug)]
 pub struct Node {
     components: Components,
@@ -99,7 +103,7 @@ pub struct Node {
     /// Canceled when this replica must rejoin its former cluster.
     must_rejoin: CancellationToken,
     /// Stops the gRPC server. Canceled after leadership has been transferred.
-    closing: CancellationToken,
+    stop_server: CancellationToken,
     server: JoinHandle<()>,
     tasks: Supervisor,
     _raft_runtime: RaftRuntime,
@@ -146,13 +150,16 @@ impl Node {
 
         let webhook = Sender::new(config.webhook.clone()).await?;
         let stores = CallerStores::new();
-        let stop = CancellationToken::new();
-        let closing = CancellationToken::new();
-        let tasks = Supervisor::new(closing.clone(), Arc::default());
+
+        // Shutdown has two phases. Client streams end first, and the server keeps running until
+        // leadership has been transferred.
+        let stop_streams = CancellationToken::new();
+        let stop_server = CancellationToken::new();
+        let tasks = Supervisor::new(stop_server.clone(), Arc::default());
         let acceptor = build_acceptor(&tasks, &config, &stores.connected)?;
 
         // Create or join a cluster.
-        let mut ports = Ports::open(config.listeners, &acceptor, &stop)?;
+        let mut ports = Ports::open(config.listeners, &acceptor, &stop_streams)?;
         let local = local_replica(&config, &storage, address);
         let is_ephemeral_port = config.advertise().ends_with(":0");
         let initial = config.initial_cluster();
@@ -210,7 +217,7 @@ impl Node {
         // Start the remaining components in dependency order.
         let tls = config.tls.as_deref();
         let data_dir = config.data_dir.clone();
-        let cluster = Cluster::start(&tasks, raft, peers, disk, startup, stop);
+        let cluster = Cluster::start(&tasks, raft, peers, disk, startup, stop_streams);
         let callers = Callers::start(&tasks, &cluster, stores, tls, data_dir, is_restart);
         instances.start(&tasks, &cluster, &callers, forwarder);
         let net = Net::start(&tasks, acceptor, address, ports.addresses(), &cluster.peers);
@@ -231,12 +238,12 @@ impl Node {
             monitor,
             operations,
         };
-        let server = ports.serve(&tasks, &components, listener, &config, closing.clone());
+        let server = ports.serve(&tasks, &components, listener, &config, stop_server.clone());
         Ok(Node {
             components,
             data_dir: config.data_dir,
             must_rejoin,
-            closing,
+            stop_server,
             server,
             tasks,
             _raft_runtime: raft_runtime,
@@ -259,14 +266,14 @@ impl Node {
     /// # Errors
     ///
     /// Returns the fatal error if the replica fails before catching up.
-    pub async fn ready(&self) -> Result<(), FatalError> {
+    pub async fn ready(&self) -> Result<(), NodeFailure> {
         let handle = &self.components.cluster.raft;
         handle
             .wait_for_health(|health| health.has_caught_up || !health.is_live())
             .await;
 
         if let Some(reason) = self.failure() {
-            return Err(FatalError(reason));
+            return Err(NodeFailure(reason));
         }
 
         if let Some(at) = self.components.cluster.settles_at {
@@ -276,7 +283,7 @@ impl Node {
     }
 
     /// Waits for a fatal error to stop the replica and returns it.
-    pub async fn failed(&self) -> FatalError {
+    pub async fn failed(&self) -> NodeFailure {
         let mut status = self.components.cluster.raft.status();
         let mut fatal = self.tasks.failures().fatal();
         tokio::select! {
@@ -287,7 +294,7 @@ impl Node {
         let reason = self
             .failure()
             .unwrap_or_else(|| "the replica has stopped".to_owned());
-        FatalError(reason)
+        NodeFailure(reason)
     }
 
     /// Returns the fatal error from Raft or an essential task, if any.
@@ -319,7 +326,7 @@ impl Node {
 
         self.components.cluster.raft.shutdown().await;
 
-        self.closing.cancel();
+        self.stop_server.cancel();
         let abort = self.server.abort_handle();
         if timeout(DRAIN_TIMEOUT, self.server).await.is_err() {
             warn!("requests still in flight after {DRAIN_TIMEOUT:?}; closing anyway");

@@ -230,8 +230,10 @@ impl LoadedCredentials {
         let (leaf, intermediates) = parts.map_err(io::Error::other)?;
         let mut certificate = Certificate::parse(leaf).map_err(io::Error::other)?;
 
-        // Path building verifies the signatures again, so only do it in the rare case that an
-        // intermediate CA expires before the leaf.
+        // The certificate is only usable until the first expiry on its path to a trusted CA. If any
+        // intermediate CA expires before the leaf (`expiries` then has more than one entry), build
+        // that path and use its expiry. Otherwise, the leaf's own expiry is already correct, so
+        // avoid building the path, which would verify every signature again.
         if path::expiries(leaf, intermediates).len() > 1 {
             let path = path::find_best(leaf, intermediates, &self.roots, usage, now(), |_| 0);
             certificate.not_after = path.map_err(io::Error::other)?.validity.not_after;
@@ -306,10 +308,11 @@ impl LoadedCredentials {
         self.bundle.validity_of(&self.ca).not_after
     }
 
-    /// Returns the deadline for trusting a successor CA, in Unix seconds.
+    /// Returns when the issuing CA is due for replacement, in Unix seconds. By then, `ca.crt`
+    /// should include a CA that expires later.
     ///
-    /// Returns `u64::MAX` if a successor is already trusted and this certificate doesn't outlive
-    /// its current CA.
+    /// Returns `u64::MAX` if nothing is due: `ca.crt` already includes such a CA, and this
+    /// process's certificate expires no later than the CA that issued it.
     pub fn ca_renewal_due(&self) -> u64 {
         let ca = self.bundle.validity_of(&self.ca);
         if self.bundle.has_ca_expiring_after(ca.not_after)

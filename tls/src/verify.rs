@@ -96,8 +96,8 @@ fn check_replica(
             }
         }
 
-        // Unmapped identities default to reader inside our trust domain and to no role outside it.
-        // Either could still be a replica.
+        // The server may be a replica whose identity our role mappings don't cover. Such an
+        // identity defaults to reader inside our trust domain, and has no role outside it.
         Some(Role::Reader(None)) | None => {
             // A certificate issued specifically for a reader can include hostnames, but must not be
             // able to impersonate the registry.
@@ -201,8 +201,9 @@ impl ServerCertVerifier for ServerVerifier {
 
         self.expected.check(end_entity, host)?;
 
-        // Only `Expected::HostName` accepts certificates with no identity. Revocation is by
-        // identity, so it doesn't apply to them.
+        // Reject the server if its identity has been revoked. A certificate with no identity fails
+        // to parse and is accepted, since there's nothing to revoke. Only `Expected::HostName` lets
+        // such a certificate get this far.
         match Certificate::parse(end_entity) {
             Ok(server) if self.revoked.contains(&server.identity) => {
                 Err(CertificateError::Revoked.into())

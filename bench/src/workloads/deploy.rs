@@ -64,8 +64,10 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Registers instance `new_number` and deregisters `old` in time slot `number`. Returns the latency
-/// from the scheduled start.
+/// Performs one replacement in the deploy: registers instance `new_number`, then deregisters `old`.
+///
+/// Starts after a delay of `number` times [`REPLACEMENT_INTERVAL`]. Returns how long the
+/// replacement took, excluding that delay.
 async fn replace(
     writer: &Arc<dyn Client>,
     number: usize,

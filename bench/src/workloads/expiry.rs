@@ -46,8 +46,8 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let live_leases = register_all(&client, live_instances, TTL).await?;
     let _live_streams = keepalive::open(&*client, &live_leases, STREAMS).await?;
     let expiring_leases = register_all(&client, instances(0..EXPIRING_PER_SERVICE), ttl).await?;
-    // Keep the idle streams open, since a disconnect would make the registry check their leases
-    // early.
+    // Renew these leases once, then leave their streams open and idle until the TTL runs out.
+    // Closing the streams would make the registry check the leases early.
     let _expiring_streams = keepalive::open(&*client, &expiring_leases, STREAMS).await?;
     let expires_at = Instant::now() + ttl;
 

@@ -68,8 +68,8 @@ pub(crate) async fn run(
     let builder = client.register(&args.service, &args.group, &args.address);
     let mut instance = args.instance.apply(builder);
     if args.instance.id.is_some() {
-        // Separate runs of this command with the same `--id` stand in for a single process. Use a
-        // fixed process ID so that the registry treats them as one.
+        // Make the registry treat every run of this command with the same `--id` as the same
+        // process. A process ID of 0 tells it to identify the process by instance ID.
         instance = instance.process_id(0);
     }
     if let Some(startup_timeout) = global.timeout {

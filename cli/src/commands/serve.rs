@@ -9,7 +9,7 @@ use clap::Args;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use trimtab_server::config::{Config, ServeArgs};
-use trimtab_server::node::{FatalError, Node};
+use trimtab_server::node::{Node, NodeFailure};
 
 use crate::args::GlobalArgs;
 use crate::error::{CliError, ErrorReason};
@@ -159,7 +159,7 @@ async fn run_replica(
 
 /// Announces when the replica is ready, then waits. Only returns if the replica fails.
 async fn serve(node: &Node, ready: &Ready, output: Output) -> Result<Infallible, CliError> {
-    let fatal = |error: FatalError| CliError::new(ErrorReason::Failed, error.to_string());
+    let fatal = |error: NodeFailure| CliError::new(ErrorReason::Failed, error.to_string());
     node.ready().await.map_err(fatal)?;
 
     output.line(ready, |ready| {

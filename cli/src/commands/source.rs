@@ -167,9 +167,9 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
                 force: args.force,
                 ..args.change.options()
             };
-            // An empty namespace, as in `SOURCE/`, usually comes from an unset shell variable. Keep
-            // the slash in the source name, so that the mistake can't remove all of the source's
-            // namespaces.
+            // Split `SOURCE/NAMESPACE`, but treat `SOURCE/` as a source name, slash included. That
+            // form usually comes from an unset shell variable, and reading it as `SOURCE` would
+            // remove the instances in all of the source's namespaces.
             let (source, namespace) = match args.source.split_once('/') {
                 Some((source, namespace)) if !namespace.is_empty() => (source, Some(namespace)),
                 _ => (args.source.as_str(), None),

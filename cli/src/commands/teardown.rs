@@ -25,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often to retry the teardown while the group is still in use.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The teardown is only retried if at least this much of the command's timeout remains. Timing out
-/// mid-request would leave the outcome unknown.
+/// Time to allow for one teardown request. The command stops retrying when a request would have
+/// less time than this, because timing out mid-request would leave the outcome unknown.
 const REQUEST_MARGIN: Duration = Duration::from_millis(2_500);
 
 /// The registry's default for `--idle-for`.

@@ -25,8 +25,11 @@ pub(crate) fn is_bake(rollout: &Rollout) -> bool {
     rollout.plan().is_bake
 }
 
-/// Returns whether `rollout` is a bake that is at the traffic share it started with. A bake can
-/// only pass at that share.
+/// Returns whether `rollout` is a bake whose canary has the same traffic share as when the bake
+/// began.
+///
+/// A bake never goes above its starting share, so that share is the last step in its plan. A bake
+/// that has stepped back must return to that step before it can pass.
 pub(crate) fn is_at_starting_share(rollout: &Rollout) -> bool {
     let next_step = rollout.step.map(|step| step as usize + 1);
     is_bake(rollout) && next_step == Some(rollout.plan().steps_basis_points.len())

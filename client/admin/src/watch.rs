@@ -205,8 +205,8 @@ impl ServiceWatch {
 
     /// Records a disconnect and returns how long to wait before reconnecting.
     fn record_disconnect(&mut self, reason: &DisconnectReason) -> Duration {
-        // `Reconnect` only uses the replica's position to search for a specific cluster, and this
-        // watch accepts any cluster.
+        // The `position` is a placeholder. `Reconnect` only needs it when searching the endpoints
+        // for a specific cluster, and this watch accepts any cluster.
         let disconnect = Disconnect {
             position: 0,
             at: Instant::now(),

@@ -1,4 +1,5 @@
 //! Manages an endpoint's HTTP/2 connections and their stream capacity.
+//!
 //! Servers limit concurrent streams per connection, typically to 100 or 200, and hyper queues any
 //! excess. Long-lived streams could therefore block all other requests. To avoid that, an endpoint
 //! whose connections are full opens another connection, up to a limit. The picker skips the
@@ -135,8 +136,8 @@ impl ConnectionSet {
             let result = closed.await;
 
             set.retire(id, CloseReason::from_result(result));
-            // Dropping `connection` hands queued requests back to be retried. Retire the connection
-            // first, so that those retries can't pick it again.
+            // This must come after `retire`. Dropping `connection` hands its queued requests back
+            // to be retried, and those retries mustn't pick the same connection again.
             drop(connection);
         });
     }
@@ -208,6 +209,7 @@ impl ConnectionSet {
     }
 
     /// Returns `true` if a request has been sent since this method was last called.
+    ///
     /// This tracks requests rather than responses. During a burst, a healthy server can send GOAWAY
     /// before its first response.
     pub(crate) fn take_was_used(&self) -> bool {

@@ -148,6 +148,7 @@ impl Connector {
     }
 
     /// Opens a new HTTP/2 connection as a probe. Returns `true` if the server stays silent.
+    ///
     /// Returns `false` if the connection is refused or reset, because a server that's shutting down
     /// may still complete its in-flight requests.
     pub(super) async fn is_unresponsive(&self) -> bool {
@@ -160,8 +161,10 @@ impl Connector {
     }
 }
 
-/// Sleeps for `duration`, in several short steps. If this process is paused, only the current step
-/// expires. The remaining steps leave time to read any data that arrived during the pause.
+/// Sleeps for `duration`, without letting a pause of this process use up the whole time.
+///
+/// A single timer would fire as soon as the process resumed. With several short sleeps, only the
+/// current one expires, and the rest leave time to read data that arrived during the pause.
 async fn sleep_in_steps(duration: Duration) {
     const STEPS: u32 = 8;
     for _ in 0..STEPS {

@@ -37,8 +37,8 @@ const CONNECTIONS_RESERVED: usize = 8;
 /// accept queue, which often holds only 128.
 const CONNECTS_MAX: usize = 64;
 
-/// When the process is at its connection limit, a request polls for capacity this many times before
-/// trying another endpoint.
+/// How many times a request checks for room to open a connection before it tries another endpoint.
+/// Only matters while the process is at its connection limit.
 const CAPACITY_CHECKS: u32 = 10;
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 

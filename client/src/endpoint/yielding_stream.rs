@@ -6,10 +6,11 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes to read before yielding.
-/// HTTP/2 flow control doesn't limit 1xx responses, and each one occupies 60 times its wire size in
-/// memory. Yielding lets the request's task run and discard them. Otherwise, an instance could
-/// consume 120 MB of its caller's memory per connection.
+/// How many bytes to read before yielding to other tasks.
+///
+/// This keeps an instance from filling its caller's memory with 1xx responses. HTTP/2 flow control
+/// doesn't limit them, and each takes 60 times its wire size in memory, which could add up to 120
+/// MB per connection. Yielding lets the request's task run and discard them.
 const READ_BYTES_PER_TURN: usize = 32 << 10;
 
 pub(crate) struct YieldingStream<S> {

@@ -68,6 +68,7 @@ impl HttpBuilder {
 
     /// Sets how long data sent over HTTP/1.1 may go unacknowledged before Linux closes the
     /// connection. Defaults to 30 seconds, as in reqwest.
+    ///
     /// The timeout detects dead hosts, but also expires if a server is slow to start reading a
     /// large upload. If your servers can queue uploads for longer, raise the timeout or pass
     /// `None`.

@@ -1,4 +1,5 @@
 //! The `reqwest-middleware` adapter.
+//!
 //! reqwest can't use this crate's connections, so this crate sends requests to Trimtab services
 //! itself. reqwest only builds those requests and decodes their responses.
 

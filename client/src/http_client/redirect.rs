@@ -12,6 +12,7 @@ use crate::error::Error;
 const REDIRECTS_MAX: usize = 10;
 
 /// A redirect policy that stays within one service.
+///
 /// A redirect to another host is an error, because following it could leak credentials. Returning
 /// the 3xx response would be misleading too: `error_for_status` would report success for a request
 /// that was never processed.

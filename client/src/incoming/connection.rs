@@ -36,8 +36,10 @@ struct AbortState {
 }
 
 /// The caller at the other end of a connection.
+///
 /// With tonic, read the `Caller` from the request's extensions. `Request::remote_addr` returns
 /// `None`.
+///
 /// With axum, serve
 /// `app.into_make_service_with_connect_info::<Caller>()`, and extract a `ConnectInfo<Caller>`. axum
 /// only supports one connect info type, so handlers that extract `ConnectInfo<SocketAddr>` would

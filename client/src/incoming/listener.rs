@@ -31,13 +31,16 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Additional connections wait in the kernel's accept queue.
 const HANDSHAKES_MAX: usize = 256;
 
-/// When the limit on concurrent handshakes is reached, a handshake this old is evicted. Otherwise,
-/// anyone could lock callers out by starting handshakes and never finishing them.
+/// How long a handshake may run before the listener evicts it to make room for a new one. Only
+/// applies at the limit on concurrent handshakes.
+///
+/// Without eviction, anyone could lock callers out by starting handshakes and never finishing them.
 const EVICT_AFTER: Duration = Duration::from_secs(2);
 
-/// How long to assume a connection flood after evicting a handshake. During a flood, the shorter
-/// `FLOOD_EVICT_AFTER` applies. Otherwise, stalled connections would fill the accept queue faster
-/// than they're evicted.
+/// How long the listener assumes that it's being flooded after it evicts a handshake.
+///
+/// During this period, it evicts handshakes sooner, after `FLOOD_EVICT_AFTER`, so that stalled
+/// connections don't fill the accept queue faster than it can evict them.
 const FLOOD_PERIOD: Duration = Duration::from_secs(10);
 const FLOOD_EVICT_AFTER: Duration = Duration::from_millis(100);
 

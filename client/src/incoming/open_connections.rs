@@ -54,6 +54,7 @@ impl OpenConnections {
     }
 
     /// Returns `true` if a new connection is admitted.
+    ///
     /// At the connection limit, this makes room by evicting the newest connection of whichever
     /// identity has the most connections.
     pub(super) fn admit(&mut self, identity: &Identity, evict_tx: oneshot::Sender<()>) -> bool {
@@ -75,8 +76,8 @@ impl OpenConnections {
                 .iter()
                 .filter(|connection| connection.identity == *identity)
                 .count();
-            // Only evict from an identity that has more connections than this caller, counting this
-            // caller's new connection.
+            // Make room by evicting a connection from an identity that has more than this caller
+            // would have once admitted. If there is no such identity, reject the new connection.
             if !self.evict_newest(already_open + 1) {
                 return false;
             }

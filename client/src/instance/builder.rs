@@ -67,6 +67,7 @@ impl InstanceBuilder {
     }
 
     /// Sets the release that this process runs, such as `v42`. Defaults to `TRIMTAB_GROUP`.
+    ///
     /// An instance can't register without a group. There is deliberately no built-in name, because
     /// a new release would then join the old release's group and receive traffic immediately.
     pub fn group(mut self, group: impl Into<String>) -> Self {
@@ -130,8 +131,10 @@ impl InstanceBuilder {
 
     /// Sets whether the instance registers itself. Disable this when the Kubernetes sync controller
     /// registers the process.
+    ///
     /// Defaults to `TRIMTAB_REGISTER`, or to `true` if the variable isn't set. `trimtab run` sets
     /// the variable to `false`.
+    ///
     /// When disabled, whatever registers the instance also controls its readiness and draining. The
     /// instance then only learns about revoked identities if this client also calls a service.
     pub fn register(mut self, registers: bool) -> Self {
@@ -140,11 +143,14 @@ impl InstanceBuilder {
     }
 
     /// Sets whether the instance serves mTLS, requiring a certificate from every caller.
+    ///
     /// Defaults to `TRIMTAB_SERVES_TLS`, which `trimtab run` sets. Without that variable, TLS is
     /// enabled whenever the client has a certificate.
+    ///
     /// If the instance has a certificate but is registered by another process, you must set either
     /// this option or the variable. The value must match the registration, which tells callers
     /// whether to use TLS.
+    ///
     /// As long as the registry accepts plaintext, a registered instance accepts plaintext too,
     /// unless it has an [`allow`](Self::allow) filter. This lets you migrate a running system to
     /// TLS in any order.

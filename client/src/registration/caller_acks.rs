@@ -41,6 +41,8 @@ pub(crate) async fn wait_for_acks(
 }
 
 /// Reads one stream until all callers have acknowledged the revision.
+///
+/// Keeps `laggards` updated with the callers that haven't, so that the list survives a timeout.
 async fn read_acks(
     replicas: &Replicas,
     service: &str,
@@ -51,14 +53,17 @@ async fn read_acks(
         services: vec![service.to_owned()],
         revision,
     };
-    let stream = replicas.open("Acks", Retry::ReadOnly, DEFAULT_TIMEOUT, |channel| {
+    let call = replicas.open("Acks", Retry::ReadOnly, DEFAULT_TIMEOUT, |channel| {
         let request = request.clone();
         async move { RoutingClient::new(channel).acks(request).await }
     });
-    let (stream, connection) = stream.await?;
+    let (stream, connection) = call.await?;
 
-    let read = read_until_complete(stream, laggards).await;
-    read.inspect_err(|_| replicas.fail_over(connection))
+    let result = read_until_complete(stream, laggards).await;
+    if result.is_err() {
+        replicas.fail_over(connection);
+    }
+    result
 }
 
 async fn read_until_complete(

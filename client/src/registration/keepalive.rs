@@ -16,7 +16,7 @@ use trimtab_client_core::watch::cluster_mismatch::{INSTANCE_SEARCH_TIMEOUT, Mism
 use trimtab_proto::v1 as wire;
 use trimtab_proto::v1::registration_client::RegistrationClient;
 
-use crate::registration::leases::{Key, Lease, Leases};
+use crate::registration::leases::{InstanceKey, Lease, Leases, NO_CLUSTER, NO_LEASE};
 use crate::registry::failed_attempt::describe;
 use crate::registry::replica_channel::ReplicaChannel;
 use crate::registry::replicas::Replicas;
@@ -24,8 +24,9 @@ use crate::registry::replicas::Replicas;
 /// Initial reconnect delay. When the stream breaks, instances have half a second to renew through
 /// another replica before they become suspect, so the delay must be short.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// The maximum backoff is a third of the shortest TTL, clamped to these bounds. With a longer
-/// backoff, a new leader or a restored registry could expire the leases of live instances.
+/// Bounds on the longest reconnect delay, which is otherwise a third of the shortest TTL. If the
+/// client waited longer, a new leader or a restored registry could expire the leases of live
+/// instances.
 const BACKOFF_CAP_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_CAP_MAX: Duration = Duration::from_secs(5);
 
@@ -126,8 +127,8 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
             replicas.fail_over(connection);
 
             failed_attempts = if has_response { 0 } else { failed_attempts + 1 };
-            if failed_attempts >= replicas.attempts_per_round() {
-                set_unavailable(&leases, Some(format!("{replica}: {reason}")));
+            if failed_attempts >= replicas.assumed_replica_count() {
+                set_keepalive_error(&leases, Some(format!("{replica}: {reason}")));
             }
 
             // Try the endpoints in quick succession to find a live replica. Only back off once
@@ -155,10 +156,10 @@ fn backoff_cap(leases: &Leases) -> Duration {
     shortest_interval.clamp(BACKOFF_CAP_MIN, BACKOFF_CAP_MAX)
 }
 
-/// Updates the registry's availability and logs transitions.
-fn set_unavailable(leases: &Leases, reason: Option<String>) {
-    leases.unavailable.send_if_modified(|unavailable| {
-        let has_changed = unavailable.is_some() != reason.is_some();
+/// Sets or clears the keepalive error and logs transitions. Only an outage's first error is kept.
+fn set_keepalive_error(leases: &Leases, reason: Option<String>) {
+    leases.keepalive_error.send_if_modified(|current_error| {
+        let has_changed = current_error.is_some() != reason.is_some();
         if has_changed {
             match &reason {
                 Some(reason) => {
@@ -166,7 +167,7 @@ fn set_unavailable(leases: &Leases, reason: Option<String>) {
                 }
                 None => tracing::info!("the registry is responding to keepalives again"),
             }
-            *unavailable = reason;
+            *current_error = reason;
         }
         has_changed
     });
@@ -202,7 +203,7 @@ impl<'a> KeepaliveStream<'a> {
         let opening = client.keepalive(ReceiverStream::new(receiver));
         let responses = self
             .replicas
-            .attempt(OPEN_TIMEOUT, Duration::MAX, opening)
+            .await_response(OPEN_TIMEOUT, Duration::MAX, opening)
             .await
             .map_err(|status| StreamEnd::Broken(describe(&status)))?;
 
@@ -275,7 +276,7 @@ impl<'a> KeepaliveStream<'a> {
         // Send an initial request even if every lease is lost, because the response reveals whether
         // this replica belongs to the known cluster.
         let probes_cluster_id =
-            due_leases.is_empty() && !self.has_sent && self.leases.cluster() != 0;
+            due_leases.is_empty() && !self.has_sent && self.leases.cluster() != NO_CLUSTER;
         if !due_leases.is_empty() || probes_cluster_id {
             self.has_sent = true;
             self.pending_since.get_or_insert(now);
@@ -295,9 +296,9 @@ impl<'a> KeepaliveStream<'a> {
         Ok(next_due_at)
     }
 
-    fn on_response(&mut self, response: wire::KeepaliveResponse) -> Result<(), StreamEnd> {
+    fn on_response(&mut self, mut response: wire::KeepaliveResponse) -> Result<(), StreamEnd> {
         self.has_response = true;
-        // Only a reply to a keepalive resets the failover timeout. A leaderless replica can still
+        // Only a reply to a keepalive resets the response timer. A leaderless replica can still
         // send unsolicited messages, even though it isn't renewing any leases.
         if !response.unsolicited {
             self.pending_since = None;
@@ -305,13 +306,13 @@ impl<'a> KeepaliveStream<'a> {
 
         let cluster = response.cluster_id;
         let known_cluster = self.leases.cluster();
-        if cluster != 0 && cluster != known_cluster {
-            if known_cluster != 0 && !self.accepts_other_cluster {
+        if cluster != NO_CLUSTER && cluster != known_cluster {
+            if known_cluster != NO_CLUSTER && !self.accepts_other_cluster {
                 return Err(StreamEnd::ClusterMismatch);
             }
             // The instances must re-register, because the new cluster doesn't have our leases. The
             // exception is a cluster restored from the previous cluster's backup.
-            if known_cluster != 0 && known_cluster != response.restored_from {
+            if known_cluster != NO_CLUSTER && known_cluster != response.restored_from {
                 self.leases.switch_cluster(cluster);
                 return Ok(());
             }
@@ -323,25 +324,11 @@ impl<'a> KeepaliveStream<'a> {
         }
         let allow_plaintext = &self.leases.allow_plaintext;
         allow_plaintext.store(response.allow_plaintext, Ordering::Relaxed);
-        for route in response.routes {
+        for route in std::mem::take(&mut response.routes) {
             self.leases.store_route(route, response.restored_from);
         }
-        set_unavailable(self.leases, None);
-
-        for lost in &response.lost {
-            self.with_lease(lost, |lease| lease.mark_lost(lost.lease));
-        }
-        for retired in &response.retire {
-            self.with_lease(retired, |lease| {
-                lease.shutdown_requested.send_replace(true);
-            });
-        }
-        if let Some(drained) = &response.drained {
-            self.leases.set_drained(&drained.leases);
-        }
-        for requested in &response.keepalive_now {
-            self.with_lease(requested, |lease| lease.grant().next_keepalive = None);
-        }
+        set_keepalive_error(self.leases, None);
+        self.update_leases(&response);
 
         if response.going_away {
             return Err(StreamEnd::Broken("the replica is shutting down".to_owned()));
@@ -349,9 +336,27 @@ impl<'a> KeepaliveStream<'a> {
         Ok(())
     }
 
+    /// Applies the parts of a response that concern individual leases.
+    fn update_leases(&self, response: &wire::KeepaliveResponse) {
+        for reference in &response.lost {
+            self.with_lease(reference, |lease| lease.mark_lost(reference.lease));
+        }
+        for reference in &response.retire {
+            self.with_lease(reference, |lease| {
+                lease.shutdown_requested.send_replace(true);
+            });
+        }
+        if let Some(drained) = &response.drained {
+            self.leases.set_drained(&drained.leases);
+        }
+        for reference in &response.keepalive_now {
+            self.with_lease(reference, |lease| lease.grant().next_keepalive = None);
+        }
+    }
+
     /// Calls `apply` with the referenced lease, unless it has since been replaced or removed.
     fn with_lease(&self, reference: &wire::LeaseRef, apply: impl FnOnce(&Lease)) {
-        let key = Key {
+        let key = InstanceKey {
             service: reference.service.clone(),
             instance_id: reference.instance_id.clone(),
         };
@@ -360,7 +365,7 @@ impl<'a> KeepaliveStream<'a> {
             return;
         };
 
-        let is_current = reference.lease != 0 && lease.grant().number == reference.lease;
+        let is_current = reference.lease != NO_LEASE && lease.grant().number == reference.lease;
         if is_current {
             apply(&lease);
         }

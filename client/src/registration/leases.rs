@@ -13,6 +13,12 @@ use trimtab_proto::v1 as wire;
 
 use crate::error::Error;
 
+/// The cluster ID that stands for "not known", both here and on the wire.
+pub(super) const NO_CLUSTER: u64 = 0;
+
+/// The lease number that stands for "no lease". The registry never grants it.
+pub(super) const NO_LEASE: u64 = 0;
+
 /// The maximum number of leases on one keepalive stream.
 const LEASES_MAX: usize = 10_000;
 
@@ -23,33 +29,33 @@ const INTERVAL_MAX: Duration = Duration::from_secs(200);
 /// State shared between a client's registrations and its keepalive stream.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
-    leases: Mutex<BTreeMap<Key, Arc<Lease>>>,
+    leases: Mutex<BTreeMap<InstanceKey, Arc<Lease>>>,
     /// Notified when a lease is added, removed or granted.
     pub(super) changed: Notify,
-    /// The ID of the cluster that granted the leases, or 0 if not yet known.
+    /// The ID of the cluster that granted the leases, or [`NO_CLUSTER`].
     cluster: AtomicU64,
     /// Whether the registry accepts plaintext clients even though it has TLS enabled.
     pub(crate) allow_plaintext: Arc<AtomicBool>,
     /// When the served certificate expires, in Unix seconds, or 0 if it isn't due for renewal.
     pub(super) served_certificate_expires_at: AtomicU64,
     /// Keyed by service name.
-    known_routes: Mutex<BTreeMap<String, KnownRoute>>,
-    /// The last error, or `None` while the registry is responding to keepalives.
-    pub(super) unavailable: watch::Sender<Option<String>>,
+    known_routes: Mutex<BTreeMap<String, RouteEntry>>,
+    /// Why keepalives are failing, or `None` while the registry is responding to them.
+    pub(super) keepalive_error: watch::Sender<Option<String>>,
 }
 
 /// The latest route received for a service.
 #[derive(Debug, Clone)]
-struct KnownRoute {
+struct RouteEntry {
     route: wire::KnownRoute,
     received_at: Instant,
-    /// The ID of the cluster that this route was reported to, or 0 if none.
+    /// The ID of the cluster that this route was reported to, or [`NO_CLUSTER`].
     reported_to: u64,
 }
 
 /// Identifies an instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Key {
+pub(crate) struct InstanceKey {
     pub(crate) service: String,
     pub(crate) instance_id: String,
 }
@@ -57,7 +63,7 @@ pub(crate) struct Key {
 /// The lease of one instance.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    pub(crate) key: Key,
+    pub(crate) key: InstanceKey,
     grant: Mutex<Grant>,
     /// Notified when the registry no longer has the lease.
     pub(crate) lost: Notify,
@@ -67,12 +73,13 @@ pub(crate) struct Lease {
     pub(crate) drained: watch::Sender<bool>,
 }
 
+/// A lease's number and renewal schedule.
 #[derive(Debug, Default)]
 pub(super) struct Grant {
-    /// The current lease number, or 0 if there is no lease.
+    /// The current lease number, or [`NO_LEASE`].
     pub(super) number: u64,
-    /// The number of the first lease that the current cluster granted to this instance, or 0 if
-    /// none.
+    /// The number of the first lease that the current cluster granted to this instance, or
+    /// [`NO_LEASE`].
     first_number: u64,
     /// Time between keepalives.
     pub(super) interval: Duration,
@@ -92,7 +99,7 @@ impl Leases {
     pub(crate) fn add(&self, lease: &Arc<Lease>) -> Result<(), Error> {
         let mut leases = self.lock();
         if leases.contains_key(&lease.key) {
-            let Key {
+            let InstanceKey {
                 service,
                 instance_id,
             } = &lease.key;
@@ -142,7 +149,7 @@ impl Leases {
         self.changed.notify_one();
     }
 
-    /// Returns the ID of the cluster that granted the leases, or 0 if not yet known.
+    /// Returns the ID of the cluster that granted the leases, or [`NO_CLUSTER`].
     pub(crate) fn cluster(&self) -> u64 {
         self.cluster.load(Ordering::Acquire)
     }
@@ -164,7 +171,7 @@ impl Leases {
         for lease in self.lock().values() {
             let number = {
                 let mut grant = lease.grant();
-                grant.first_number = 0;
+                grant.first_number = NO_LEASE;
                 grant.number
             };
             lease.mark_lost(number);
@@ -211,6 +218,7 @@ impl Leases {
     }
 
     /// Records that the known route was reported to `cluster`.
+    ///
     /// We keep our copy in case `cluster` also loses its data. The copy is only replaced when the
     /// cluster sends a newer route.
     pub(super) fn mark_route_reported(&self, service: &str, cluster: u64) {
@@ -227,9 +235,9 @@ impl Leases {
         let mut known_routes = self.known_routes();
         let service = route.service.clone();
 
-        // An empty cluster routes all traffic to whichever group registers first, even a group that
-        // should be dark. We correct that by reporting our known route. Until we've done so, don't
-        // let the new cluster's initial route overwrite the known route.
+        // Ignore a new cluster's initial route until we've reported our known route to that
+        // cluster. A cluster that starts empty gives all traffic to whichever group registers
+        // first, even one that should be dark, and it needs our copy to correct that.
         let awaits_report = known_routes.get(&service).is_some_and(|entry| {
             let source = entry.route.cluster_id;
             let is_unrelated = source != route.cluster_id && source != restored_from;
@@ -246,18 +254,23 @@ impl Leases {
                 && entry.route.revision > route.revision
                 && entry.reported_to != self.cluster()
         });
-        if !is_outdated {
-            let entry = KnownRoute {
-                route,
-                received_at: Instant::now(),
-                reported_to: 0,
-            };
-            known_routes.insert(service, entry);
+        if is_outdated {
+            drop(known_routes);
+            // Registrations include the known route.
+            self.force_reregistration(&service);
             return;
         }
-        drop(known_routes);
 
-        // Marking the leases as lost forces new registrations, which include the known route.
+        let entry = RouteEntry {
+            route,
+            received_at: Instant::now(),
+            reported_to: NO_CLUSTER,
+        };
+        known_routes.insert(service, entry);
+    }
+
+    /// Makes a service's instances re-register by marking their leases as lost.
+    fn force_reregistration(&self, service: &str) {
         for lease in self.lock().values() {
             if lease.key.service == service {
                 let number = lease.grant().number;
@@ -266,24 +279,24 @@ impl Leases {
         }
     }
 
-    fn known_routes(&self) -> MutexGuard<'_, BTreeMap<String, KnownRoute>> {
+    fn known_routes(&self) -> MutexGuard<'_, BTreeMap<String, RouteEntry>> {
         self.known_routes.lock()
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Arc<Lease>>> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<InstanceKey, Arc<Lease>>> {
         self.leases.lock()
     }
 
-    /// Subscribes to the last keepalive error, which is `None` while the registry is responding.
-    pub(crate) fn unavailable(&self) -> watch::Receiver<Option<String>> {
-        self.unavailable.subscribe()
+    /// Subscribes to the keepalive error, which is `None` while the registry is responding.
+    pub(crate) fn keepalive_error(&self) -> watch::Receiver<Option<String>> {
+        self.keepalive_error.subscribe()
     }
 }
 
 // === impl Lease ===
 
 impl Lease {
-    pub(crate) fn new(key: Key) -> Self {
+    pub(crate) fn new(key: InstanceKey) -> Self {
         Self {
             key,
             grant: Mutex::default(),
@@ -296,7 +309,11 @@ impl Lease {
     /// Returns a wire reference to the current lease, if there is one.
     pub(crate) fn reference(&self) -> Option<wire::LeaseRef> {
         let number = self.grant().number;
-        (number != 0).then(|| wire::LeaseRef {
+        if number == NO_LEASE {
+            return None;
+        }
+
+        Some(wire::LeaseRef {
             service: self.key.service.clone(),
             instance_id: self.key.instance_id.clone(),
             lease: number,
@@ -304,7 +321,7 @@ impl Lease {
     }
 
     /// Returns the number of the first lease that the current cluster granted to this instance, or
-    /// 0 if none.
+    /// [`NO_LEASE`].
     pub(super) fn first_number(&self) -> u64 {
         self.grant().first_number
     }
@@ -312,7 +329,7 @@ impl Lease {
     /// Stores a newly granted lease and schedules an immediate keepalive.
     pub(super) fn store_grant(&self, number: u64, interval: Duration) {
         let mut grant = self.grant();
-        let first_number = if grant.first_number == 0 {
+        let first_number = if grant.first_number == NO_LEASE {
             number
         } else {
             grant.first_number
@@ -329,8 +346,8 @@ impl Lease {
     /// has already been granted.
     pub(super) fn mark_lost(&self, number: u64) {
         let mut grant = self.grant();
-        if number != 0 && grant.number == number {
-            grant.number = 0;
+        if number != NO_LEASE && grant.number == number {
+            grant.number = NO_LEASE;
             self.lost.notify_one();
         }
     }

@@ -17,7 +17,7 @@ use wire::InstanceStatus;
 
 use crate::client_inner::ClientInner;
 use crate::error::{Error, Reason};
-use crate::registration::leases::Lease;
+use crate::registration::leases::{Lease, NO_CLUSTER, NO_LEASE};
 use crate::registry::ReplicaChannel;
 use crate::registry::failed_attempt::Retry;
 use crate::registry::replicas::DEFAULT_TIMEOUT;
@@ -29,8 +29,8 @@ pub(crate) const NO_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// The backoff only resets once a lease has lasted this long. Every registration writes to the Raft
-/// log, so an instance that keeps losing its lease mustn't re-register in a tight loop.
+/// How long a lease must last for the re-registration backoff to reset. Every registration writes
+/// to the Raft log, so an instance that keeps losing its lease mustn't re-register in a tight loop.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Reasons are truncated to this many characters, since the registry wouldn't store more.
@@ -41,7 +41,7 @@ pub(crate) struct RegisteredInstance {
     pub(crate) client: Arc<ClientInner>,
     pub(crate) lease: Arc<Lease>,
     /// Template for the next registration, which also holds the desired status.
-    request: Mutex<wire::RegisterRequest>,
+    template: Mutex<wire::RegisterRequest>,
     /// Why the instance isn't ready. May be empty.
     reason: Mutex<String>,
     /// Held while registering, so that `stop_registering` can wait for the attempt to finish.
@@ -59,7 +59,7 @@ impl RegisteredInstance {
         Self {
             client,
             lease,
-            request: Mutex::new(request),
+            template: Mutex::new(request),
             reason: Mutex::default(),
             registering: AsyncMutex::new(()),
             status_sequence: AtomicU32::new(0),
@@ -69,13 +69,13 @@ impl RegisteredInstance {
     /// Sets the status to send in subsequent registrations and status updates. Has no effect once
     /// the instance is draining.
     pub(crate) fn set_desired_status(&self, status: InstanceStatus, reason: &str) {
-        let mut request = self.request();
-        if instance_status(&request) == InstanceStatus::Draining {
+        let mut template = self.template();
+        if instance_status(&template) == InstanceStatus::Draining {
             return;
         }
 
         *self.reason.lock() = reason.chars().take(REASON_LENGTH_MAX).collect();
-        if let Some(instance) = &mut request.instance {
+        if let Some(instance) = &mut template.instance {
             instance.status = status.into();
         }
     }
@@ -89,11 +89,11 @@ impl RegisteredInstance {
     }
 
     fn desired_status(&self) -> InstanceStatus {
-        instance_status(&self.request())
+        instance_status(&self.template())
     }
 
-    fn request(&self) -> MutexGuard<'_, wire::RegisterRequest> {
-        self.request.lock()
+    fn template(&self) -> MutexGuard<'_, wire::RegisterRequest> {
+        self.template.lock()
     }
 
     /// Registers the instance, retrying transient errors for up to `limit`.
@@ -133,15 +133,15 @@ impl RegisteredInstance {
         let mut registered_status = InstanceStatus::default();
         let replicas = self.client.replicas();
         let call = replicas.call("Register", Retry::Idempotent, total_timeout, |channel| {
-            let mut request = self.current_request();
+            let mut request = self.build_request();
             registered_status = instance_status(&request);
             async move {
-                request.started_at_revision = current_revision(channel.clone()).await?;
+                request.started_at_revision = fetch_revision(channel.clone()).await?;
 
                 let expected_cluster = request.cluster_id;
                 let response = RegistrationClient::new(channel).register(request).await?;
                 let actual_cluster = response.get_ref().cluster_id;
-                if expected_cluster == 0 || expected_cluster == actual_cluster {
+                if expected_cluster == NO_CLUSTER || expected_cluster == actual_cluster {
                     Ok(response)
                 } else {
                     Err(Status::unavailable(
@@ -162,14 +162,14 @@ impl RegisteredInstance {
         Ok(())
     }
 
-    fn current_request(&self) -> wire::RegisterRequest {
-        let request = self.request().clone();
+    fn build_request(&self) -> wire::RegisterRequest {
+        let template = self.template().clone();
         let leases = self.client.leases();
         wire::RegisterRequest {
             cluster_id: leases.cluster(),
             first_lease: self.lease.first_number(),
-            known_route: leases.known_route(&request.service),
-            ..request
+            known_route: leases.known_route(&template.service),
+            ..template
         }
     }
 
@@ -181,7 +181,7 @@ impl RegisteredInstance {
             .as_ref()
             .and_then(trimtab_proto::duration::parse)
             .ok_or_else(|| malformed("missing keepalive interval"))?;
-        if response.lease == 0 {
+        if response.lease == NO_LEASE {
             return Err(malformed("lease number is 0"));
         }
 
@@ -210,7 +210,7 @@ impl RegisteredInstance {
         let sequence = self.status_sequence.fetch_add(1, Ordering::AcqRel) + 1;
         let status = self.desired_status();
 
-        let number = lease.lease;
+        let lease_number = lease.lease;
         let request = wire::SetStatusRequest {
             lease: Some(lease),
             status: status.into(),
@@ -227,7 +227,7 @@ impl RegisteredInstance {
         match call.await {
             Ok(response) => Ok(Some(response.revision)),
             Err(Error::NotFound(_)) => {
-                self.lease.mark_lost(number);
+                self.lease.mark_lost(lease_number);
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -267,10 +267,13 @@ impl RegisteredInstance {
                 Err(Error::Closed) => return,
                 // The group is being torn down, and this instance missed the shutdown request. All
                 // other rejections are retried.
-                Err(Error::Rejected(reason))
-                    if reason.details.reason == Some(Reason::GroupRetiring) =>
+                Err(Error::Rejected(rejection))
+                    if rejection.details.reason == Some(Reason::GroupRetiring) =>
                 {
-                    tracing::warn!(%service, %instance, %reason, "the registry requested a shutdown");
+                    tracing::warn!(
+                        %service, %instance, reason = %rejection,
+                        "the registry requested a shutdown"
+                    );
                     self.lease.shutdown_requested.send_replace(true);
                     return;
                 }
@@ -286,7 +289,7 @@ impl RegisteredInstance {
 
 /// Reads the registry's current revision. A registration includes this revision so that the
 /// registry can reject the request if it arrives late.
-async fn current_revision(channel: ReplicaChannel) -> Result<Option<u64>, Status> {
+async fn fetch_revision(channel: ReplicaChannel) -> Result<Option<u64>, Status> {
     let mut routing = RoutingClient::new(channel);
     let request = wire::GetRevisionRequest { low_priority: true };
     match routing.get_revision(request).await {

@@ -37,7 +37,7 @@ pub(crate) struct Cache {
 
 /// The cache file format. The checksum in `update` detects corruption.
 #[derive(Clone, PartialEq, prost::Message)]
-struct CachedView {
+struct CacheFile {
     /// The registry cluster that sent the view.
     #[prost(fixed64, tag = "1")]
     cluster: u64,
@@ -86,10 +86,10 @@ pub(crate) async fn run(
             let newest = view_state.borrow_and_update().clone();
             let cache = Arc::clone(&cache);
             let name = Arc::clone(&service);
-            let written = spawn_blocking(move || cache.write(&name, &newest)).await;
+            let result = spawn_blocking(move || cache.write(&name, &newest)).await;
 
             // Log a recurring error only once.
-            let error = match written {
+            let error = match result {
                 Ok(Ok(())) => None,
                 Ok(Err(error)) => Some(error.to_string()),
                 Err(error) => Some(error.to_string()),
@@ -182,7 +182,7 @@ impl Cache {
 
     fn read_file(&self, path: &Path, service: &str) -> Result<ViewState, ReadError> {
         let bytes = fs::read(path)?;
-        let cached = CachedView::decode(Bytes::from(bytes))?;
+        let cached = CacheFile::decode(Bytes::from(bytes))?;
 
         if cached.update.service != service {
             return Err(ReadError::WrongService(cached.update.service));
@@ -219,7 +219,7 @@ impl Cache {
                 source: Source::Registry { cluster },
                 ..
             } => {
-                let cached = CachedView {
+                let cached = CacheFile {
                     cluster: *cluster,
                     endpoints: self.endpoints.clone(),
                     update: view.encode(),
@@ -227,10 +227,10 @@ impl Cache {
 
                 fs::create_dir_all(&self.directory)?;
                 let path = path_for(*cluster);
-                let is_first = !path.exists();
-                replace(&path, &cached.encode_to_vec())?;
-                if is_first {
-                    self.remove_replaced(service, &path);
+                let is_new_file = !path.exists();
+                write_atomically(&path, &cached.encode_to_vec())?;
+                if is_new_file {
+                    self.remove_earlier_clusters(service, &path);
                 }
                 Ok(())
             }
@@ -243,7 +243,7 @@ impl Cache {
     }
 
     /// Deletes views cached from earlier clusters at the same endpoints, keeping `current`.
-    fn remove_replaced(&self, service: &str, current: &Path) {
+    fn remove_earlier_clusters(&self, service: &str, current: &Path) {
         for path in self.files(service).map(|file| file.path()) {
             // Only delete files that `read_file` accepts, since any other file may belong to a
             // different registry.
@@ -256,7 +256,7 @@ impl Cache {
 }
 
 /// Replaces a file atomically, so that a power failure leaves either the old or the new contents.
-fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
+fn write_atomically(path: &Path, contents: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension(format!("{:08x}.tmp", rand::random::<u32>()));
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);

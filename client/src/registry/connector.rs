@@ -46,12 +46,12 @@ impl Connector {
     ///
     /// Incrementing `generation` rotates which address is tried first.
     pub(super) async fn connect(&self, generation: usize) -> Result<ClientStream, ConnectError> {
-        let mut failure = ConnectError::Io(io::Error::other(
+        let mut reported_error = ConnectError::Io(io::Error::other(
             "the hostname did not resolve to any address",
         ));
         let limit = self.timeout.get();
 
-        for address in rotated(self.addresses().await?, generation) {
+        for address in rotated(self.resolve().await?, generation) {
             let span = tracing::debug_span!("registry", replica = %self.authority, %address);
             let error = match timeout(limit, self.connect_to(address)).await {
                 Ok(Ok(stream)) => {
@@ -66,14 +66,15 @@ impl Connector {
             };
             span.in_scope(|| tracing::debug!(?error, "failed to connect"));
             // Prefer reporting a certificate error, which is more useful than a network error.
-            if matches!(failure, ConnectError::Io(_)) {
-                failure = error;
+            if matches!(reported_error, ConnectError::Io(_)) {
+                reported_error = error;
             }
         }
-        Err(failure)
+        Err(reported_error)
     }
 
-    async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
+    /// Resolves the hostname and caches the result. Uses the cache if DNS is slow or failing.
+    async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
         let last_known = self.cached_addresses.lock().clone();
         let lookup = lookup_host(self.authority.as_str());
         let resolved: Vec<SocketAddr> = if last_known.is_empty() {

@@ -37,7 +37,7 @@ pub(crate) enum Disposition {
     /// Return the error, since every replica would respond the same way.
     Final,
     /// The request may have been processed and isn't safe to retry.
-    Unknown,
+    UnknownOutcome,
 }
 
 pub(crate) fn classify(status: &Status, retry: Retry) -> Disposition {
@@ -69,7 +69,7 @@ pub(crate) fn classify(status: &Status, retry: Retry) -> Disposition {
 
     match retry {
         Retry::ReadOnly | Retry::Idempotent => Disposition::NextReplica,
-        Retry::OnlyIfNotSent => Disposition::Unknown,
+        Retry::OnlyIfNotSent => Disposition::UnknownOutcome,
     }
 }
 
@@ -99,15 +99,15 @@ fn is_connect_timeout(error: &(dyn StdError + 'static)) -> bool {
 /// Returns `true` if either side rejected the other's certificate, or only one side uses TLS.
 pub(crate) fn is_unauthenticated(status: &Status) -> bool {
     has_cause(status, |error| {
-        let refused = matches!(error.downcast_ref(), Some(tls::ConnectError::Untrusted(_)));
-        refused || needs_tls(error)
+        let is_untrusted = matches!(error.downcast_ref(), Some(tls::ConnectError::Untrusted(_)));
+        is_untrusted || needs_tls(error)
     })
 }
 
 /// Returns the retry delay requested by an overloaded replica.
 fn pushback(status: &Status) -> Option<Duration> {
-    let is_busy = status.code() == Code::ResourceExhausted && status.source().is_none();
-    if !is_busy {
+    let is_overloaded = status.code() == Code::ResourceExhausted && status.source().is_none();
+    if !is_overloaded {
         return None;
     }
 
@@ -119,8 +119,8 @@ fn pushback(status: &Status) -> Option<Duration> {
 /// Returns `true` if the server rejected the connection for being plaintext. In that case, the
 /// server didn't read any request.
 pub(crate) fn needs_tls(error: &(dyn StdError + 'static)) -> bool {
-    let error = error.downcast_ref().and_then(h2::Error::reason);
-    error == Some(h2::Reason::INADEQUATE_SECURITY)
+    let reason = error.downcast_ref().and_then(h2::Error::reason);
+    reason == Some(h2::Reason::INADEQUATE_SECURITY)
 }
 
 /// Returns `true` if any error in the status's source chain satisfies `matches`.
@@ -137,11 +137,15 @@ fn has_cause(status: &Status, matches: impl Fn(&(dyn StdError + 'static)) -> boo
 
 /// Converts a failed attempt's status into an [`AttemptError`].
 pub(crate) fn attempt_error(endpoint: &str, status: &Status) -> AttemptError {
-    let tls_required = has_cause(status, needs_tls).then_some(Reason::TlsRequired);
+    let reason = if has_cause(status, needs_tls) {
+        Some(Reason::TlsRequired)
+    } else {
+        ErrorDetails::from_status(status).reason
+    };
     AttemptError {
         endpoint: endpoint.to_owned(),
         error: describe(status),
-        reason: tls_required.or(ErrorDetails::from_status(status).reason),
+        reason,
     }
 }
 

@@ -61,10 +61,10 @@ impl FinalReporter {
             let is_last = stop.run_until_cancelled(watch_ended).await.is_none();
 
             let reporter = Arc::clone(&this);
-            // During runtime shutdown, this closure either runs to completion or never starts. Take
-            // the loads inside the closure, so that if the closure never starts, the counts
-            // remain for `drop` to send.
-            let send = move || {
+            // Take the loads inside the closure, so that they aren't lost if the runtime shuts
+            // down. A blocking task either runs to completion or never starts. If it never starts,
+            // the loads are still there for `drop` to send.
+            let flush = move || {
                 let loads = if is_last {
                     reporter.subscriptions.take_all_loads()
                 } else {
@@ -72,7 +72,7 @@ impl FinalReporter {
                 };
                 reporter.send(&loads);
             };
-            if spawn_blocking(send).await.is_err() || is_last {
+            if spawn_blocking(flush).await.is_err() || is_last {
                 return;
             }
         }
@@ -85,36 +85,36 @@ impl FinalReporter {
             return;
         }
 
-        let send = || {
-            let runtime = runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()?;
-            let result = runtime.block_on(async {
-                let replicas = self.replicas.with_new_connections();
-                let attempt = |channel| exchange(channel, requests.clone());
-                let retry = Retry::OnlyIfNotSent;
-                replicas.call("Watch", retry, SEND_TIMEOUT, attempt).await
-            });
-            // Dropping the runtime would block on any outstanding DNS lookup.
-            runtime.shutdown_background();
-            result.map_err(ReportError::Call)
-        };
-
         // Use a new thread, because this one may already be inside a runtime and runtimes can't
         // nest.
-        let result =
-            thread::scope(
-                |scope| match thread::Builder::new().spawn_scoped(scope, send) {
-                    Ok(thread) => thread.join().unwrap_or(Err(ReportError::Panicked)),
-                    Err(error) => Err(ReportError::Io(error)),
-                },
-            );
+        let result = thread::scope(|scope| -> Result<(), ReportError> {
+            let handle = thread::Builder::new()
+                .spawn_scoped(scope, || self.send_on_new_runtime(&requests))?;
+            handle.join().unwrap_or(Err(ReportError::Panicked))
+        });
         if let Err(error) = result {
             tracing::debug!(
                 error = error.to_string(),
                 "failed to send the final load report"
             );
         }
+    }
+
+    fn send_on_new_runtime(&self, requests: &[WatchRequest]) -> Result<(), ReportError> {
+        let runtime = runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let result = runtime.block_on(async {
+            let replicas = self.replicas.with_new_connections();
+            let attempt = |channel| exchange(channel, requests.to_vec());
+            replicas
+                .call("Watch", Retry::OnlyIfNotSent, SEND_TIMEOUT, attempt)
+                .await
+        });
+
+        // Dropping the runtime would block on any outstanding DNS lookup.
+        runtime.shutdown_background();
+        result.map_err(ReportError::Call)
     }
 }
 

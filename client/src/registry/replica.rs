@@ -7,7 +7,7 @@ use std::time::Duration;
 use http::Uri;
 use http::uri::Authority;
 use hyper_util::rt::TokioIo;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tonic::transport::Endpoint;
 
 use crate::connect_timeout::ConnectTimeout;
@@ -21,6 +21,7 @@ use crate::user_agent::AGENT;
 const REQUESTS_MAX: usize = 512;
 
 /// HTTP/2 ping settings, which together detect an unresponsive replica within 4 seconds.
+///
 /// The registry waits 8 seconds for a failed replica's callers to reconnect
 /// (`CLIENT_RECONNECT_WINDOW` in the server). After detecting the failure, a caller therefore has 4
 /// seconds to find another replica.
@@ -37,11 +38,11 @@ pub(super) struct Replica {
 }
 
 /// The channel for new requests.
-#[derive(Debug)]
-struct CurrentChannel {
+#[derive(Debug, Clone)]
+pub(super) struct CurrentChannel {
     /// Increases with each new channel.
-    generation: usize,
-    channel: ReplicaChannel,
+    pub(super) generation: usize,
+    pub(super) channel: ReplicaChannel,
 }
 
 /// Why an endpoint is invalid. Each message completes a sentence that starts with the endpoint.
@@ -129,9 +130,8 @@ impl Replica {
     }
 
     /// Returns the current generation and its channel.
-    pub(super) fn channel(&self) -> (usize, ReplicaChannel) {
-        let current = self.current();
-        (current.generation, current.channel.clone())
+    pub(super) fn channel(&self) -> CurrentChannel {
+        self.current.lock().clone()
     }
 
     /// Replaces the channel so that the next request opens a new connection.
@@ -139,7 +139,7 @@ impl Replica {
     /// Returns `false` if `generation` was already replaced. The old connection closes once its
     /// requests complete.
     pub(super) fn replace_channel(&self, generation: usize) -> bool {
-        let mut current = self.current();
+        let mut current = self.current.lock();
         let is_current = current.generation == generation;
         if is_current {
             let next = generation.wrapping_add(1);
@@ -149,10 +149,6 @@ impl Replica {
             };
         }
         is_current
-    }
-
-    fn current(&self) -> MutexGuard<'_, CurrentChannel> {
-        self.current.lock()
     }
 }
 

@@ -9,6 +9,7 @@ use tower::util::MapResponse;
 use crate::call::status_details::strip_invalid_details;
 
 /// A channel to one replica, for generated gRPC clients.
+///
 /// Strips malformed `grpc-status-details-bin` headers, which would make tonic panic.
 pub type ReplicaChannel = MapResponse<Channel, fn(Response<Body>) -> Response<Body>>;
 

@@ -17,7 +17,7 @@ use crate::registry::failed_attempt::{
     Disposition, Retry, attempt_error, classify, describe, has_timed_out, is_unauthenticated,
     was_not_processed,
 };
-use crate::registry::replica::Replica;
+use crate::registry::replica::{CurrentChannel, Replica};
 use crate::registry::replica_channel::ReplicaChannel;
 use crate::tls::{self, Credentials};
 
@@ -54,12 +54,19 @@ const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 const READ_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
 /// Minimum per-attempt timeout for writes.
+///
 /// A leaderless replica waits for an election before rejecting a write. If we timed out before that
 /// rejection arrived, we wouldn't know whether the write had been applied.
 const WRITE_TIMEOUT_MIN: Duration = Duration::from_millis(2_500);
 
-/// The revocation list is cleared if no replica responds for this long. The next replica to respond
-/// resends it.
+/// Maximum per-attempt timeout for persistent requests. Their total timeout can be long, and one
+/// unresponsive replica shouldn't use up half of it. This is the lowest cap that's safe for writes.
+const PERSISTENT_ATTEMPT_TIMEOUT_MAX: Duration = WRITE_TIMEOUT_MIN;
+
+/// How long the client keeps its list of revoked identities while no replica is responding.
+///
+/// After that, it clears the list, in case the list itself is locking it out of the registry. The
+/// next replica to respond resends it.
 const FORGET_REVOKED_AFTER: Duration = Duration::from_secs(30);
 
 /// A connection to a registry cluster, with failover between its replicas.
@@ -71,8 +78,16 @@ const FORGET_REVOKED_AFTER: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone)]
 pub struct Replicas {
     inner: Arc<Inner>,
-    /// See [`Replicas::persistent`].
-    on_retry: Option<fn(&Error)>,
+    mode: RequestMode,
+}
+
+/// What a request does when every endpoint refuses connections.
+#[derive(Debug, Clone, Copy)]
+enum RequestMode {
+    /// Give up early. See [`REFUSED_TIMEOUT`].
+    FailFast,
+    /// Retry until the request times out. See [`Replicas::persistent`].
+    Persistent { on_retry: fn(&Error) },
 }
 
 #[derive(Debug)]
@@ -86,11 +101,12 @@ struct Inner {
     /// Whether the previous request gave up because every endpoint refused to connect. If so, the
     /// next request gives up after one round of refusals, since instances and callers retry with
     /// their own backoff.
-    is_unavailable: AtomicBool,
+    was_last_request_refused: AtomicBool,
     /// `None` for plaintext connections.
     credentials: Option<Credentials>,
-    /// When the first failover happened after the last successful response.
-    unavailable_since: Mutex<Option<Instant>>,
+    /// When the first failover happened after the last successful response. Starts the
+    /// [`FORGET_REVOKED_AFTER`] timer.
+    first_failover_at: Mutex<Option<Instant>>,
 }
 
 /// Identifies a connection to a replica, for [`Replicas::fail_over`].
@@ -103,7 +119,7 @@ pub struct ConnectionId {
 }
 
 /// State shared across a request's attempts.
-struct Request {
+struct RequestState {
     name: &'static str,
     started: Instant,
     total_timeout: Duration,
@@ -113,6 +129,10 @@ struct Request {
     is_unauthenticated: bool,
     /// Whether a write may have been applied even though its response was lost.
     may_be_processed: bool,
+    /// Delay between rounds. A round makes one attempt per endpoint.
+    backoff: Backoff,
+    /// Whether a persistent request has called `on_retry`.
+    has_reported_retry: bool,
 }
 
 // === impl Replicas ===
@@ -169,11 +189,11 @@ impl Replicas {
                 current: AtomicUsize::new(0),
                 connect_timeout,
                 timed_out: Mutex::default(),
-                is_unavailable: AtomicBool::new(false),
+                was_last_request_refused: AtomicBool::new(false),
                 credentials: None,
-                unavailable_since: Mutex::default(),
+                first_failover_at: Mutex::default(),
             }),
-            on_retry: None,
+            mode: RequestMode::FailFast,
         })
     }
 
@@ -182,7 +202,7 @@ impl Replicas {
     /// `on_retry` is called once per request, after a second without a response.
     #[must_use]
     pub fn persistent(mut self, on_retry: fn(&Error)) -> Self {
-        self.on_retry = Some(on_retry);
+        self.mode = RequestMode::Persistent { on_retry };
         self
     }
 
@@ -191,11 +211,11 @@ impl Replicas {
         if let Some(credentials) = &self.inner.credentials {
             tls::set_revoked(credentials, &revoked.identities);
         }
-        *self.unavailable_since() = None;
+        *self.first_failover_at() = None;
     }
 
-    fn unavailable_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.inner.unavailable_since.lock()
+    fn first_failover_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.inner.first_failover_at.lock()
     }
 
     /// Enables TLS, requiring each server to authenticate as a replica.
@@ -210,7 +230,10 @@ impl Replicas {
     /// Its requests give up after one round if every endpoint refuses connections.
     pub(super) fn with_new_connections(&self) -> Self {
         let replicas = self.with_credentials(self.inner.credentials.as_ref());
-        replicas.inner.is_unavailable.store(true, Ordering::Relaxed);
+        replicas
+            .inner
+            .was_last_request_refused
+            .store(true, Ordering::Relaxed);
         replicas
     }
 
@@ -227,11 +250,11 @@ impl Replicas {
                 current: AtomicUsize::new(self.current()),
                 connect_timeout,
                 timed_out: Mutex::default(),
-                is_unavailable: AtomicBool::new(false),
+                was_last_request_refused: AtomicBool::new(false),
                 credentials: credentials.cloned(),
-                unavailable_since: Mutex::default(),
+                first_failover_at: Mutex::default(),
             }),
-            on_retry: self.on_retry,
+            mode: self.mode,
         }
     }
 
@@ -258,7 +281,7 @@ impl Replicas {
 
     /// Sends a request to the current replica, failing over until `total_timeout` expires.
     ///
-    /// `attempt` performs the RPC on a channel, and `request` names it in errors. The request is
+    /// `send` performs the RPC on a channel, and `name` identifies it in errors. The request is
     /// always retried if a replica is unreachable, overloaded or returns `UNAVAILABLE`, since it
     /// can't have been processed. `retry` controls what happens when a response is lost.
     ///
@@ -270,16 +293,16 @@ impl Replicas {
     /// - Any other status from the replica, converted by [`Error::from_status`].
     pub async fn call<T, F, Fut>(
         &self,
-        request: &'static str,
+        name: &'static str,
         retry: Retry,
         total_timeout: Duration,
-        attempt: F,
+        send: F,
     ) -> Result<T, Error>
     where
         F: FnMut(ReplicaChannel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let result = self.open(request, retry, total_timeout, attempt).await;
+        let result = self.open(name, retry, total_timeout, send).await;
         result.map(|(response, _)| response)
     }
 
@@ -292,25 +315,16 @@ impl Replicas {
     /// See [`Replicas::call`].
     pub async fn open<T, F, Fut>(
         &self,
-        request: &'static str,
+        name: &'static str,
         retry: Retry,
         total_timeout: Duration,
-        mut attempt: F,
+        mut send: F,
     ) -> Result<(T, ConnectionId), Error>
     where
         F: FnMut(ReplicaChannel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut request = Request {
-            name: request,
-            started: Instant::now(),
-            total_timeout,
-            errors: vec![None; self.len()],
-            is_unauthenticated: false,
-            may_be_processed: false,
-        };
-        let mut backoff = Backoff::new(ROUND_BACKOFF_MIN, ROUND_BACKOFF_MAX);
-        let mut on_retry = self.on_retry;
+        let mut request = RequestState::new(name, total_timeout, self.len());
 
         loop {
             let mut all_refused = true;
@@ -326,19 +340,18 @@ impl Replicas {
                 let is_too_late_to_write =
                     retry == Retry::Idempotent && remaining < WRITE_TIMEOUT_MIN;
                 if remaining.is_zero() || (is_retry && is_too_late_to_write) {
-                    return Err(self.final_error(&request));
+                    return Err(request.to_error());
                 }
 
-                let mut timeout = attempt_timeout(retry, remaining);
-                if self.on_retry.is_some() {
-                    timeout = timeout.min(WRITE_TIMEOUT_MIN);
-                }
+                let timeout = attempt_timeout(self.mode, retry, remaining);
                 let endpoint = self.endpoint_at(position);
-                let response = self.attempt(timeout, remaining, attempt(channel)).await;
+                let response = self.await_response(timeout, remaining, send(channel)).await;
                 let status = match response {
                     Ok(response) => {
-                        self.inner.is_unavailable.store(false, Ordering::Relaxed);
-                        *self.unavailable_since() = None;
+                        self.inner
+                            .was_last_request_refused
+                            .store(false, Ordering::Relaxed);
+                        *self.first_failover_at() = None;
                         return Ok((response.into_inner(), connection));
                     }
                     Err(status) => status,
@@ -363,7 +376,7 @@ impl Replicas {
                         sleep(wait.min(request.remaining())).await;
                     }
                     Disposition::Final => return Err(Error::from_status(request.name, status)),
-                    Disposition::Unknown => {
+                    Disposition::UnknownOutcome => {
                         self.fail_over(connection);
                         return Err(Error::UnknownOutcome {
                             request: request.name,
@@ -376,66 +389,63 @@ impl Replicas {
                 if !is_retry || status.code() != Code::DeadlineExceeded {
                     request.errors[position] = Some(attempt_error(endpoint, &status));
                 }
-                match disposition {
-                    // Keep the connection to an overloaded replica, since a new handshake would add
-                    // to its load.
-                    Disposition::Overloaded(_) => self.advance(position),
-                    _ => self.fail_over(connection),
+                if matches!(disposition, Disposition::Overloaded(_)) {
+                    // Keep the connection, since a new handshake would add to the replica's load.
+                    self.advance(position);
+                } else {
+                    self.fail_over(connection);
                 }
             }
 
-            self.end_round(&request, all_refused, &mut on_retry, &mut backoff)
-                .await?;
+            self.end_round(&mut request, all_refused).await?;
         }
     }
 
     /// Backs off after every endpoint has failed, or returns an error if the request gives up.
     ///
     /// Calls `on_retry` at most once, after the request has been failing for `REFUSED_TIMEOUT`.
-    async fn end_round(
-        &self,
-        request: &Request,
-        all_refused: bool,
-        on_retry: &mut Option<fn(&Error)>,
-        backoff: &mut Backoff,
-    ) -> Result<(), Error> {
-        let was_unavailable = self.inner.is_unavailable.load(Ordering::Relaxed);
+    async fn end_round(&self, request: &mut RequestState, all_refused: bool) -> Result<(), Error> {
+        let was_last_request_refused = self.inner.was_last_request_refused.load(Ordering::Relaxed);
         let has_waited_enough =
             request.started.elapsed() >= REFUSED_TIMEOUT.min(request.total_timeout);
         // Persistent requests wait for replicas to come back up, but not after an authentication
         // failure, which would just happen again.
-        let is_persistent = self.on_retry.is_some() && !request.is_unauthenticated;
+        let fails_fast = match self.mode {
+            RequestMode::FailFast => true,
+            RequestMode::Persistent { .. } => request.is_unauthenticated,
+        };
         let should_give_up =
-            all_refused && !is_persistent && (was_unavailable || has_waited_enough);
+            all_refused && fails_fast && (was_last_request_refused || has_waited_enough);
 
-        if has_waited_enough
-            && !should_give_up
-            && let Some(on_retry) = on_retry.take()
-        {
-            on_retry(&self.final_error(request));
+        let is_report_due = has_waited_enough && !should_give_up && !request.has_reported_retry;
+        if is_report_due && let RequestMode::Persistent { on_retry } = self.mode {
+            request.has_reported_retry = true;
+            on_retry(&request.to_error());
         }
         self.inner
-            .is_unavailable
+            .was_last_request_refused
             .store(should_give_up, Ordering::Relaxed);
 
-        // If the registry was already unavailable, this request gives up after one round. Back off
-        // anyway, so that code that retries immediately doesn't spin.
-        if !should_give_up || was_unavailable {
-            let delay = backoff.next(&mut rand::rng());
+        // Back off before the next round. Also back off before giving up on a registry that was
+        // already unavailable: such a request fails after a single round, so code that retries it
+        // immediately would otherwise spin.
+        if !should_give_up || was_last_request_refused {
+            let delay = request.backoff.next(&mut rand::rng());
             sleep(delay.min(request.remaining())).await;
         }
 
         if should_give_up {
-            return Err(self.final_error(request));
+            return Err(request.to_error());
         }
         Ok(())
     }
 
     /// Awaits one attempt on the current replica, including any time spent connecting.
+    ///
     /// The timeout is normally `base`, so that unresponsive replicas are skipped quickly. A replica
     /// that has timed out before may just be slow to connect, so its timeout is raised to at least
     /// the connect timeout. The timeout never exceeds `max`.
-    pub(crate) async fn attempt<T>(
+    pub(crate) async fn await_response<T>(
         &self,
         base: Duration,
         max: Duration,
@@ -451,16 +461,16 @@ impl Replicas {
             base.min(max)
         };
 
-        let response = match tokio::time::timeout(limit, response).await {
-            Ok(response) => response,
+        let result = match tokio::time::timeout(limit, response).await {
+            Ok(result) => result,
             Err(_) => Err(Status::deadline_exceeded(format!(
                 "no response within {limit:.1?}"
             ))),
         };
 
-        match &response {
+        match &result {
             Ok(_) => {
-                connect_timeout.record(Duration::ZERO);
+                connect_timeout.reset();
                 timed_out.lock().clear();
             }
             Err(status) if has_timed_out(status) => {
@@ -469,13 +479,16 @@ impl Replicas {
             }
             Err(_) => {}
         }
-        response
+        result
     }
 
     /// Returns the current connection's ID and channel.
     pub(crate) fn channel(&self) -> (ConnectionId, ReplicaChannel) {
         let position = self.current();
-        let (generation, channel) = self.inner.replicas[position].channel();
+        let CurrentChannel {
+            generation,
+            channel,
+        } = self.inner.replicas[position].channel();
         (
             ConnectionId {
                 position,
@@ -486,10 +499,11 @@ impl Replicas {
     }
 
     /// Abandons a connection and moves on to the next endpoint.
+    ///
     /// Has no effect if another request has already abandoned the same connection. Must be called
     /// within a Tokio runtime.
     pub fn fail_over(&self, from: ConnectionId) {
-        let since = *self.unavailable_since().get_or_insert_with(Instant::now);
+        let since = *self.first_failover_at().get_or_insert_with(Instant::now);
         if since.elapsed() >= FORGET_REVOKED_AFTER {
             // No replica has responded for a while. An attacker with a stolen replica key could
             // have caused that by telling us that all other replicas are revoked. Clear the
@@ -526,58 +540,75 @@ impl Replicas {
         self.inner.replicas.len()
     }
 
-    /// Returns how many attempts to make before assuming that every replica has been tried. This
-    /// can exceed the number of endpoints, because one endpoint may lead to several replicas.
-    pub(crate) fn attempts_per_round(&self) -> usize {
+    /// Estimates the number of replicas, for deciding when they have all been tried. This can
+    /// exceed the number of endpoints, because one endpoint may lead to several replicas.
+    pub(crate) fn assumed_replica_count(&self) -> usize {
         self.len().max(REPLICAS_ASSUMED_MIN)
     }
 
     fn current(&self) -> usize {
         self.inner.current.load(Ordering::Relaxed) % self.len()
     }
+}
 
-    /// Builds the error for a request that has given up.
+// === impl RequestState ===
+
+impl RequestState {
+    fn new(name: &'static str, total_timeout: Duration, endpoint_count: usize) -> Self {
+        Self {
+            name,
+            started: Instant::now(),
+            total_timeout,
+            errors: vec![None; endpoint_count],
+            is_unauthenticated: false,
+            may_be_processed: false,
+            backoff: Backoff::new(ROUND_BACKOFF_MIN, ROUND_BACKOFF_MAX),
+            has_reported_retry: false,
+        }
+    }
+
+    fn remaining(&self) -> Duration {
+        self.total_timeout.saturating_sub(self.started.elapsed())
+    }
+
+    /// Summarizes the failed attempts so far as one error.
     ///
     /// An unknown outcome takes priority, since the application needs to know that its write may
     /// have been applied.
-    fn final_error(&self, request: &Request) -> Error {
-        let errors = AttemptErrors(request.errors.iter().flatten().cloned().collect());
-        if request.may_be_processed {
+    fn to_error(&self) -> Error {
+        let errors = AttemptErrors(self.errors.iter().flatten().cloned().collect());
+        if self.may_be_processed {
             return Error::UnknownOutcome {
-                request: request.name,
+                request: self.name,
                 reason: format!("no replica confirmed it{errors}"),
             };
         }
-        if request.is_unauthenticated {
+        if self.is_unauthenticated {
             return Error::Unauthenticated {
-                request: request.name,
+                request: self.name,
                 errors,
             };
         }
         Error::Unavailable {
-            request: request.name,
-            after: request.started.elapsed(),
+            request: self.name,
+            after: self.started.elapsed(),
             errors,
         }
-    }
-}
-
-// === impl Request ===
-
-impl Request {
-    fn remaining(&self) -> Duration {
-        self.total_timeout.saturating_sub(self.started.elapsed())
     }
 }
 
 // === helpers ===
 
 /// Returns the timeout for one attempt. Retryable requests reserve time to try another replica.
-fn attempt_timeout(retry: Retry, remaining: Duration) -> Duration {
-    match retry {
+fn attempt_timeout(mode: RequestMode, retry: Retry, remaining: Duration) -> Duration {
+    let timeout = match retry {
         Retry::ReadOnly => (remaining / 2).max(READ_TIMEOUT_MIN).min(remaining),
         Retry::Idempotent => (remaining / 2).max(WRITE_TIMEOUT_MIN).min(remaining),
         Retry::OnlyIfNotSent => remaining,
+    };
+    match mode {
+        RequestMode::FailFast => timeout,
+        RequestMode::Persistent { .. } => timeout.min(PERSISTENT_ATTEMPT_TIMEOUT_MAX),
     }
 }
 

@@ -16,7 +16,7 @@ use crate::error::{AttemptErrors, Error};
 /// A client's watched services, updated by the watch stream and read by balancers.
 #[derive(Debug, Default)]
 pub(crate) struct SharedSubscriptions {
-    state: Mutex<State>,
+    inner: Mutex<Inner>,
     /// Notified when a service is added or removed, or a balancer uses a new view.
     pub(crate) changed: Notify,
     /// Notified when a service is no longer watched.
@@ -27,10 +27,10 @@ pub(crate) struct SharedSubscriptions {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct Inner {
     subscriptions: Subscriptions,
     /// Broadcasts each service's latest state to its subscribers.
-    published: BTreeMap<Arc<str>, watch::Sender<ViewState>>,
+    view_senders: BTreeMap<Arc<str>, watch::Sender<ViewState>>,
 }
 
 /// A balancer's subscription to a service. The watch ends when the service's last subscription is
@@ -54,20 +54,20 @@ impl SharedSubscriptions {
     /// Returns [`Error::Invalid`] if the name is invalid or the client is watching too many
     /// services.
     pub(crate) fn subscribe(self: &Arc<Self>, service: &Arc<str>) -> Result<Subscription, Error> {
-        let mut state = self.lock();
-        let subscriber = state.subscriptions.subscribe(service)?;
+        let mut inner = self.lock();
+        let subscriber = inner.subscriptions.subscribe(service)?;
 
-        let watched = state.subscriptions.get(service);
+        let watched = inner.subscriptions.get(service);
         let loads = watched.map(|watched| Arc::clone(watched.loads()));
-        let published = state.published.entry(Arc::clone(service)).or_default();
+        let sender = inner.view_senders.entry(Arc::clone(service)).or_default();
         let subscription = Subscription {
             shared: Arc::clone(self),
             service: Arc::clone(service),
             subscriber,
             loads: loads.unwrap_or_else(|| Arc::new(Loads::new(service))),
-            view_state: published.subscribe(),
+            view_state: sender.subscribe(),
         };
-        drop(state);
+        drop(inner);
         self.changed.notify_one();
         Ok(subscription)
     }
@@ -96,11 +96,11 @@ impl SharedSubscriptions {
         now: Duration,
         response: WatchResponse,
     ) -> Result<Option<Duration>, DisconnectReason> {
-        let mut state = self.lock();
-        let subscriptions = &mut state.subscriptions;
+        let mut inner = self.lock();
+        let subscriptions = &mut inner.subscriptions;
         match protocol.on_response(subscriptions, now, response, &mut rand::rng())? {
             Some(Event::Established(interval)) => return Ok(Some(interval)),
-            Some(Event::ViewChanged(service)) => state.publish(&service),
+            Some(Event::ViewChanged(service)) => inner.publish(&service),
             None => {}
         }
         Ok(None)
@@ -108,9 +108,8 @@ impl SharedSubscriptions {
 
     /// Sets or clears the registry's TLS errors, logging a warning when they first appear.
     pub(crate) fn set_auth_errors(&self, errors: Option<AttemptErrors>) {
-        if self.auth_errors.send_replace(errors.clone()).is_none()
-            && let Some(errors) = errors
-        {
+        let was_failing = self.auth_errors.send_replace(errors.clone()).is_some();
+        if !was_failing && let Some(errors) = errors {
             tracing::warn!("TLS authentication with the registry failed{errors}; retrying");
         }
     }
@@ -118,26 +117,26 @@ impl SharedSubscriptions {
     /// Installs a cached view if the registry hasn't responded yet. Returns `true` if the view was
     /// installed.
     pub(crate) fn use_cached_view(&self, service: &str, cached: ViewState) -> bool {
-        let mut state = self.lock();
-        let is_used = state.subscriptions.use_cached_view(service, cached);
+        let mut inner = self.lock();
+        let is_used = inner.subscriptions.use_cached_view(service, cached);
         if is_used {
-            state.publish(service);
+            inner.publish(service);
         }
         is_used
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock()
     }
 }
 
-// === impl State ===
+// === impl Inner ===
 
-impl State {
+impl Inner {
     fn publish(&self, service: &str) {
         let watched = self.subscriptions.get(service);
-        if let (Some(published), Some(watched)) = (self.published.get(service), watched) {
-            published.send_replace(watched.state().clone());
+        if let (Some(sender), Some(watched)) = (self.view_senders.get(service), watched) {
+            sender.send_replace(watched.state().clone());
         }
     }
 }
@@ -158,16 +157,18 @@ impl Subscription {
     /// Returns an error if TLS authentication with the registry is currently failing.
     pub(crate) fn auth_error(&self) -> Option<Error> {
         let errors = self.shared.auth_errors.borrow().clone()?;
-        let request = "Watch";
-        Some(Error::Unauthenticated { request, errors })
+        Some(Error::Unauthenticated {
+            request: "Watch",
+            errors,
+        })
     }
 
     /// Waits for the next TLS authentication failure.
     ///
     /// Earlier failures are ignored, because the certificate files may have been fixed since.
     pub(crate) async fn wait_for_auth_error(&self) -> Error {
-        let mut attempts = self.shared.auth_errors.subscribe();
-        while attempts.changed().await.is_ok() {
+        let mut auth_errors = self.shared.auth_errors.subscribe();
+        while auth_errors.changed().await.is_ok() {
             if let Some(error) = self.auth_error() {
                 return error;
             }
@@ -190,15 +191,15 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        let mut state = self.shared.lock();
-        if state
+        let mut inner = self.shared.lock();
+        let was_last_subscriber = inner
             .subscriptions
-            .unsubscribe(&self.service, self.subscriber)
-        {
-            state.published.remove(&self.service);
+            .unsubscribe(&self.service, self.subscriber);
+        if was_last_subscriber {
+            inner.view_senders.remove(&self.service);
             self.shared.watch_ended.notify_one();
         }
-        drop(state);
+        drop(inner);
         self.shared.changed.notify_one();
     }
 }

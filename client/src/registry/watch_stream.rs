@@ -33,6 +33,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A guard that, when dropped, keeps reading responses in the background until the replica closes
 /// the stream.
+///
 /// Simply dropping the response stream would reset it, and a load report in transit could be lost.
 struct GracefulClose(Option<Streaming<wire::WatchResponse>>);
 
@@ -64,11 +65,13 @@ pub(crate) async fn run(
 
     let mut client = DiscoveryClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let call = client.watch(ReceiverStream::new(receiver));
-    let responses = replicas.attempt(OPEN_TIMEOUT, Duration::MAX, call).await?;
+    let responses = replicas
+        .await_response(OPEN_TIMEOUT, Duration::MAX, call)
+        .await?;
     subscriptions.set_auth_errors(None);
 
-    let mut graceful = GracefulClose(None);
-    let responses = graceful.0.insert(responses.into_inner());
+    let mut close_guard = GracefulClose(None);
+    let responses = close_guard.0.insert(responses.into_inner());
     let Err(reason) = exchange(protocol, subscriptions, replicas, responses, sender).await;
     Ok(reason)
 }
@@ -100,22 +103,25 @@ async fn exchange(
     // Placeholder until the replica's `Welcome` message provides the real interval.
     let mut reports = report_timer(OPEN_TIMEOUT);
     let mut responses = responses.ready_chunks(RESPONSE_BATCH_SIZE);
-    let mut read_at = None;
+    let mut throttled_until = None;
 
     loop {
-        let due = protocol.next_timeout();
+        let next_timeout = protocol.next_timeout();
         tokio::select! {
-            () = sleep_until(opened_at + due.unwrap_or_default()), if due.is_some() => {
+            () = sleep_until(opened_at + next_timeout.unwrap_or_default()),
+                if next_timeout.is_some() =>
+            {
                 subscriptions.read(|watched| protocol.on_timeout(watched, opened_at.elapsed()))?;
             }
-            batch = next_responses(&mut responses, read_at) => {
+            batch = next_batch(&mut responses, throttled_until) => {
                 let Some(batch) = batch else {
                     return Err(broken("the replica closed the stream"));
                 };
 
                 let started = std::time::Instant::now();
                 let error = batch.iter().find_map(|message| message.as_ref().err().map(describe));
-                for response in merge_deltas(batch.into_iter().map_while(Result::ok).collect()) {
+                let messages = batch.into_iter().map_while(Result::ok).collect();
+                for response in merge_deltas(messages) {
                     if let Some(Response::Revoked(revoked)) = &response.kind
                         && protocol.is_established()
                     {
@@ -130,36 +136,37 @@ async fn exchange(
                 if let Some(error) = error {
                     return Err(DisconnectReason::Broken(error));
                 }
-                read_at = throttle_delay(started).map(|delay| Instant::now() + delay);
+                throttled_until = throttle_delay(started).map(|delay| Instant::now() + delay);
             }
             () = subscriptions.changed.notified() => {
                 subscriptions.read(|watched| protocol.on_subscriptions_changed(watched))?;
             }
             _ = reports.tick(), if protocol.is_established() => {
-                subscriptions.read(|watched| protocol.report_load(watched, std::time::Instant::now()));
+                subscriptions.read(|watched| {
+                    protocol.report_load(watched, std::time::Instant::now())
+                });
                 // Flush the report now, since anything still queued is lost if the stream ends.
                 send_queued(protocol, subscriptions, &sender);
             }
             // Wait for send capacity inside the `select!`, so that backpressure never blocks reads.
-            permit = sender.reserve(), if protocol.has_requests() => match permit {
-                Ok(permit) => {
-                    if let Some(request) = subscriptions.read(|watched| protocol.next_request(watched)) {
-                        permit.send(request);
-                    }
+            permit = sender.reserve(), if protocol.has_requests() => {
+                let permit = permit.map_err(|_| broken("the request stream was closed"))?;
+                let request = subscriptions.read(|watched| protocol.next_request(watched));
+                if let Some(request) = request {
+                    permit.send(request);
                 }
-                Err(_) => return Err(broken("the request stream was closed")),
-            },
+            }
         }
     }
 }
 
-/// Waits until `read_at`, and then for the next batch of responses.
-async fn next_responses<S: Stream + Unpin>(
+/// Waits until `throttled_until`, and then for the next batch of responses.
+async fn next_batch<S: Stream + Unpin>(
     responses: &mut S,
-    read_at: Option<Instant>,
+    throttled_until: Option<Instant>,
 ) -> Option<S::Item> {
-    if let Some(read_at) = read_at {
-        sleep_until(read_at).await;
+    if let Some(throttled_until) = throttled_until {
+        sleep_until(throttled_until).await;
     }
     responses.next().await
 }

@@ -48,10 +48,10 @@ pub(crate) async fn run(
             let (connection, channel) = replicas.channel();
             let position = connection.position;
             let endpoint = replicas.endpoint_at(position);
-            let accepted = reconnect.accepted(Instant::now());
-            let hello = Arc::clone(&caller.borrow_and_update());
-            let mut protocol =
-                subscriptions.read(|watched| WatchProtocol::new(&hello, watched, accepted));
+            let accepted_replicas = reconnect.accepted(Instant::now());
+            let caller_info = Arc::clone(&caller.borrow_and_update());
+            let mut protocol = subscriptions
+                .read(|watched| WatchProtocol::new(&caller_info, watched, accepted_replicas));
 
             let span = tracing::debug_span!("watch", replica = %endpoint);
             span.in_scope(|| tracing::debug!("opening watch stream"));
@@ -63,8 +63,13 @@ pub(crate) async fn run(
                 Ok(()) = caller.changed() => continue,
             };
 
-            failures.record(endpoint, result.as_ref().err());
+            match &result {
+                // A status with a `source` is a transport error, so no replica was reached.
+                Err(status) if status.source().is_some() => failures.record(endpoint, status),
+                Ok(_) | Err(_) => failures = FailedConnections::default(),
+            }
             subscriptions.set_auth_errors(failures.auth_errors(&replicas));
+
             let reason =
                 result.unwrap_or_else(|status| DisconnectReason::Broken(describe(&status)));
             let was_established = protocol.is_established();
@@ -92,15 +97,7 @@ pub(crate) async fn run(
 }
 
 impl FailedConnections {
-    /// Records a stream's result. `error` is set if the stream couldn't be opened.
-    fn record(&mut self, endpoint: &str, error: Option<&Status>) {
-        // Reset the count if we reached a replica. Only a transport error, meaning a status with a
-        // `source`, counts as a failed connection.
-        let Some(status) = error.filter(|status| status.source().is_some()) else {
-            *self = Self::default();
-            return;
-        };
-
+    fn record(&mut self, endpoint: &str, status: &Status) {
         self.count += 1;
         if is_unauthenticated(status) {
             self.auth_errors
@@ -111,7 +108,7 @@ impl FailedConnections {
 
     /// Returns the TLS errors, if any, once every endpoint has failed.
     fn auth_errors(&self, replicas: &Replicas) -> Option<AttemptErrors> {
-        let all_failed = self.count >= replicas.attempts_per_round();
+        let all_failed = self.count >= replicas.assumed_replica_count();
         if !all_failed || self.auth_errors.is_empty() {
             return None;
         }

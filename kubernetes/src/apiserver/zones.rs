@@ -13,9 +13,10 @@ use crate::apiserver::describe;
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// How long a new Pod waits for its Node's zone. After a timeout, the Pod is registered without a
-/// zone. A short timeout would therefore clear every instance's zone if the controller started
-/// while the API server was slow.
+/// Timeout for looking up a Node's zone, after which its Pods are registered without one.
+///
+/// The timeout is generous because the zone cache is empty on startup. If a slow API server made
+/// those first lookups time out, every instance would lose its zone.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const CONCURRENT_LOOKUPS_MAX: usize = 32;

@@ -63,8 +63,8 @@ impl Controller {
             }
             Action::SwitchToStable => self.switch_to_stable(releases, state).await,
             Action::TearDownStable => self.tear_down_stable(releases, state).await,
-            // Patching `stableRS` goes beyond what Argo's own CLI does, so the acceptance suite
-            // checks that a real Argo controller honors the patch.
+            // Argo records its stable release in `stableRS`. Argo's own CLI never patches that
+            // field, so the acceptance suite checks that a real Argo controller honors the patch.
             Action::MakeStable(hash) => {
                 return self.patch_status(argo, json!({ "stableRS": hash })).await;
             }

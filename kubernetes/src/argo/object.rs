@@ -90,8 +90,8 @@ impl Spec {
 
         let mut plan = flags.plan.plan();
         plan.teardown_after.get_or_insert(TEARDOWN_AFTER);
-        // Argo's `stableService` sends traffic to the old release until Argo resumes, whatever the
-        // weights are. The plan must allow that traffic.
+        // Allow traffic that bypasses the weights if the Rollout has a `stableService`. That
+        // Kubernetes Service keeps sending traffic to the old release until Argo resumes.
         plan.allow_bypass |= self.strategy["canary"]["stableService"].is_string();
         Ok(plan)
     }
@@ -130,9 +130,9 @@ pub(super) fn warnings(argo: &ArgoRollout) -> Vec<Event> {
         warnings.push(Event::warning("UnsupportedStrategy", message));
     }
 
-    // When a new commit supersedes a release that is serving traffic, the sync controller needs
-    // time to mark that release as stable. Argo only keeps its Pods running in the meantime if
-    // `canaryService` still selects them.
+    // `canaryService` protects a release that is serving traffic when a new commit supersedes it.
+    // Argo keeps the release's Pods running while that Service selects them, which gives the sync
+    // controller time to mark the release as stable.
     if !canary["canaryService"].is_string() {
         let message = "canaryService is not set, so deploying again before the Rollout is Healthy makes \
              Argo delete Pods that are serving traffic. Set canaryService to a Service that \

@@ -18,12 +18,12 @@ use trimtab_registry::timestamp::Timestamp;
 /// A change counts as recent if it happened at most this long before the alarm fired.
 const RECENT_CHANGE_WINDOW: Duration = Duration::from_secs(600);
 
-/// Limits when a dependency can be blamed for a service's errors. The service may have at most this
-/// many errors for each failed request that it sent to the dependency.
+/// Maximum ratio of a service's errors to its failed requests to a dependency. Above this ratio,
+/// the dependency explains too few of the errors to be their cause.
 const ERROR_RATIO_MAX: u64 = 2;
 
 /// Maximum dependency depth to follow, which bounds the work during a system-wide outage.
-const CHAIN_MAX: usize = 32;
+const CHAIN_LENGTH_MAX: usize = 32;
 
 /// Failed request counts for the last 10 seconds, keyed by caller and then by dependency.
 #[derive(Clone, Debug, Default)]
@@ -82,7 +82,7 @@ impl FailedRequests {
 
     /// Returns whether any requests to or from `service` failed.
     pub fn involves(&self, service: &ServiceName) -> bool {
-        self.0.contains_key(service) || self.0.values().any(|callee| callee.contains_key(service))
+        self.0.contains_key(service) || self.0.values().any(|callees| callees.contains_key(service))
     }
 
     /// Returns the deepest dependency that has an alarm and accounts for the service's `errors`.
@@ -104,7 +104,7 @@ impl FailedRequests {
             }
 
             chain.push(dependency);
-            if alarm.has_own_cause || chain.len() > CHAIN_MAX {
+            if alarm.has_own_cause || chain.len() > CHAIN_LENGTH_MAX {
                 break;
             }
             next = self.direct_cause(dependency, alarm.errors, alarms);
@@ -127,14 +127,14 @@ impl FailedRequests {
         errors: u64,
         alarms: &'a AlarmsByService,
     ) -> Option<(&'a ServiceName, &'a AlarmSummary)> {
-        let (dependency, failed) = self
+        let (dependency, failed_requests) = self
             .0
             .get(caller)?
             .iter()
             .filter(|(dependency, _)| alarms.contains_key(*dependency))
-            .max_by_key(|(_, failed)| **failed)?;
+            .max_by_key(|(_, failed_requests)| **failed_requests)?;
 
-        if errors == 0 || failed.saturating_mul(ERROR_RATIO_MAX) < errors {
+        if errors == 0 || failed_requests.saturating_mul(ERROR_RATIO_MAX) < errors {
             return None;
         }
         alarms.get_key_value(dependency)
@@ -156,13 +156,13 @@ impl fmt::Display for LikelyCause {
 // === impl RecentChange ===
 
 impl RecentChange {
-    /// Returns the service's latest change, unless it predates `since` by more than 10 minutes.
+    /// Returns the service's latest change, unless it predates the alarm by more than 10 minutes.
     ///
     /// The change is context for the operator, and doesn't prove causation.
     pub fn newest(
         registry: &Registry,
         service: &ServiceName,
-        since: Timestamp,
+        alarm_fired_at: Timestamp,
         now: Timestamp,
     ) -> Option<Self> {
         let service = registry.service(service)?;
@@ -173,7 +173,7 @@ impl RecentChange {
             .chain(service.last_weight_change())
             .max_by_key(|change| change.revision)?;
 
-        let is_recent = change.at.saturating_add(RECENT_CHANGE_WINDOW) >= since;
+        let is_recent = change.at.saturating_add(RECENT_CHANGE_WINDOW) >= alarm_fired_at;
         is_recent.then(|| Self {
             change: Arc::clone(change),
             age: now.saturating_duration_since(change.at),

@@ -18,13 +18,13 @@ pub const DEPENDENCIES_MAX: usize = 30_000;
 const RETENTION: Duration = Duration::from_secs(600);
 
 /// Reports that arrive within this duration are merged into one window entry.
-const SLOT: Duration = Duration::from_millis(900);
+const SLOT_LENGTH: Duration = Duration::from_millis(900);
 
 /// Maximum request count per report. Totals wrap, so a huge count could cancel out other reports.
-const COUNT_MAX: u64 = u32::MAX as u64;
+const REQUESTS_PER_REPORT_MAX: u64 = u32::MAX as u64;
 
-/// Maximum total latency per report, for the same reason as [`COUNT_MAX`].
-const LATENCY_MICROS_MAX: u128 = 1 << 46;
+/// Maximum total latency per report, for the same reason as [`REQUESTS_PER_REPORT_MAX`].
+const MICROS_PER_REPORT_MAX: u128 = 1 << 46;
 
 /// The release that sent the requests in a load report.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
@@ -59,19 +59,20 @@ pub enum Selection<'a> {
 /// The dependencies reported to one replica.
 #[derive(Debug, Default)]
 pub struct Dependencies {
-    entries: HashMap<(Source, ServiceName), Entry>,
+    entries: HashMap<(Source, ServiceName), DependencyTraffic>,
     /// Monotonic time at which expired entries were last removed.
     swept_at: Duration,
 }
 
+/// The requests from one source to one service.
 #[derive(Debug, Default)]
-struct Entry {
+struct DependencyTraffic {
     total: Requests,
     /// Recent reports, oldest first.
     window: VecDeque<Slot>,
 }
 
-/// The merged reports of one [`SLOT`].
+/// The merged reports of one [`SLOT_LENGTH`].
 #[derive(Debug)]
 struct Slot {
     /// Monotonic arrival time of the first report.
@@ -83,19 +84,19 @@ impl Requests {
     /// Extracts the statistics from a load report.
     pub fn from_load(load: &Load) -> Requests {
         let rate = Rate::from_requests(load);
-        let requests = rate.requests.min(COUNT_MAX);
+        let requests = rate.requests.min(REQUESTS_PER_REPORT_MAX);
         Requests {
             requests,
             errors: rate.faults.min(requests),
             timed_requests: load.latencies.requests().min(requests),
-            latency_micros: load.latency_total.as_micros().min(LATENCY_MICROS_MAX) as u64,
+            latency_micros: load.latency_total.as_micros().min(MICROS_PER_REPORT_MAX) as u64,
         }
     }
 
     /// Creates statistics for successful requests whose latencies add up to `latency`.
     pub fn from_successes(requests: u64, latency: Duration) -> Requests {
-        let requests = requests.min(COUNT_MAX);
-        let latency_micros = latency.as_micros().min(LATENCY_MICROS_MAX) as u64;
+        let requests = requests.min(REQUESTS_PER_REPORT_MAX);
+        let latency_micros = latency.as_micros().min(MICROS_PER_REPORT_MAX) as u64;
         Requests {
             requests,
             errors: 0,
@@ -178,13 +179,7 @@ impl Dependencies {
         requests: Requests,
     ) {
         if now >= self.swept_at + LOAD_WINDOW {
-            self.swept_at = now;
-            self.entries.retain(|_, entry| {
-                entry
-                    .window
-                    .back()
-                    .is_some_and(|slot| slot.start + RETENTION > now)
-            });
+            self.sweep(now);
         }
 
         let key = (source.clone(), service.clone());
@@ -192,6 +187,15 @@ impl Dependencies {
         if requests.requests > 0 && has_room {
             self.entries.entry(key).or_default().record(now, requests);
         }
+    }
+
+    /// Removes dependencies that haven't been reported for [`RETENTION`].
+    fn sweep(&mut self, now: Duration) {
+        self.swept_at = now;
+        self.entries.retain(|_, entry| {
+            let newest_slot = entry.window.back();
+            newest_slot.is_some_and(|slot| slot.start + RETENTION > now)
+        });
     }
 
     /// Returns the dependency totals to include in a poll response.
@@ -233,12 +237,14 @@ impl Dependencies {
     }
 }
 
-impl Entry {
+impl DependencyTraffic {
     fn record(&mut self, now: Duration, requests: Requests) {
         self.total = self.total.combine(requests, u64::wrapping_add);
         self.window.retain(|slot| slot.start + LOAD_WINDOW > now);
         match self.window.back_mut() {
-            Some(slot) if slot.start + SLOT > now => slot.requests = slot.requests.merge(requests),
+            Some(slot) if slot.start + SLOT_LENGTH > now => {
+                slot.requests = slot.requests.merge(requests)
+            }
             _ => self.window.push_back(Slot {
                 start: now,
                 requests,

@@ -56,8 +56,8 @@ pub struct Evidence<'a> {
 #[derive(Clone, Debug)]
 pub struct FiringAlarm {
     /// The kind of alarm.
-    pub kind: Kind,
-    /// The affected group. Ignored for [`Kind::ServiceHighErrorRate`].
+    pub kind: FindingKind,
+    /// The affected group. Ignored for [`FindingKind::ServiceHighErrorRate`].
     pub group: Option<GroupName>,
     /// Time since the alarm fired.
     pub age: Duration,
@@ -100,7 +100,7 @@ pub enum Subject {
 
 /// The kind of alarm that a finding raises.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub enum Kind {
+pub enum FindingKind {
     /// Raised for [`Subject::Faults`] and [`Subject::Successes`].
     ReleaseHighErrorRate,
     /// Raised for [`Subject::Instance`].
@@ -125,7 +125,7 @@ impl Evidence<'_> {
         // When a single instance accounts for the errors, advise a drain instead of a rollback.
         let has_instance_finding = findings
             .iter()
-            .any(|finding| finding.subject.kind() == Kind::InstanceHighErrorRate);
+            .any(|finding| finding.subject.kind() == FindingKind::InstanceHighErrorRate);
         for finding in &mut findings {
             if has_instance_finding {
                 finding.only_release = None;
@@ -143,14 +143,9 @@ impl Evidence<'_> {
         };
 
         // Estimate the current error rate from the shortest window that has enough errors.
-        let long = self
-            .long
-            .all
-            .iter()
-            .map(|window| self.long_window(scope, window));
-        let current = iter::once(self.recent_window(scope))
-            .chain(long)
-            .map(|requests| requests.service_rates().all)
+        let current = self
+            .recent_then_long_windows(scope, &self.long.all)
+            .map(|window| window.service_rates().all)
             .find(|rate| rate.faults >= FAILURES_MIN);
 
         current.is_some_and(|current| {
@@ -178,14 +173,9 @@ impl Evidence<'_> {
     /// Returns `scope` with `outliers` set to the instances that are outliers in any window, for
     /// either kind of fault.
     fn with_outliers(&self, scope: Scope) -> Scope {
-        let long = self
-            .long
-            .comparable()
-            .iter()
-            .map(|window| self.long_window(&scope, window));
-        let outliers = iter::once(self.recent_window(&scope))
-            .chain(long)
-            .flat_map(|requests| Fault::ALL.map(|fault| requests.outlier_analysis(fault)))
+        let outliers = self
+            .recent_then_long_windows(&scope, self.long.comparable())
+            .flat_map(|window| Fault::ALL.map(|fault| window.outlier_analysis(fault)))
             .flat_map(|outlier_analysis| outlier_analysis.outliers)
             .map(|outlier| outlier.id)
             .collect();
@@ -210,7 +200,7 @@ impl Evidence<'_> {
             findings.into_iter().map(move |finding| (window, finding))
         });
         for (window, finding) in release_findings.chain(service_findings) {
-            if self.still_applies(scope, &finding.subject, window.length) {
+            if self.is_confirmed(scope, &finding.subject, window.length) {
                 let message = format!("{}{}", finding.message, window_suffix(window.length));
                 add_if_new(
                     &mut findings,
@@ -223,10 +213,10 @@ impl Evidence<'_> {
             }
         }
 
-        for firing in self.firing {
-            let mut subjects = firing.subjects().into_iter();
+        for alarm in self.firing {
+            let mut subjects = alarm.subjects().into_iter();
             if let Some(finding) =
-                subjects.find_map(|subject| self.unrecovered_finding(scope, subject, firing.age))
+                subjects.find_map(|subject| self.unrecovered_finding(scope, subject, alarm.age))
             {
                 add_if_new(&mut findings, finding);
             }
@@ -234,23 +224,23 @@ impl Evidence<'_> {
         findings
     }
 
-    /// Returns whether the windows shorter than `length` confirm a finding about `subject`.
-    fn still_applies(&self, scope: &Scope, subject: &Subject, length: Duration) -> bool {
-        let is_firing = self.firing.iter().any(|firing| firing.applies_to(subject));
+    /// Returns whether the windows shorter than `window_length` confirm a finding about `subject`.
+    fn is_confirmed(&self, scope: &Scope, subject: &Subject, window_length: Duration) -> bool {
+        let is_firing = self.firing.iter().any(|alarm| alarm.applies_to(subject));
 
         // Require a recent fault before firing a new alarm. An empty window never counts as below
         // the threshold, so errors from a resolved incident would otherwise fire an alarm as soon
         // as traffic stopped.
         let has_new_fault = self
             .excesses(scope, subject)
-            .any(|(window, excess)| window <= FAULT_AGE_MAX && excess.rate.faults > 0);
+            .any(|(length, excess)| length <= FAULT_AGE_MAX && excess.rate.faults > 0);
         if !is_firing && !has_new_fault {
             return false;
         }
 
         let mut shorter_windows = self
             .excesses(scope, subject)
-            .take_while(|(window, _)| *window < length);
+            .take_while(|(length, _)| *length < window_length);
         shorter_windows.all(|(_, excess)| {
             if is_firing {
                 !excess.is_significantly_below()
@@ -277,34 +267,33 @@ impl Evidence<'_> {
             return None;
         }
 
-        let window = self.long.all.last()?;
-        let requests = self.long_window(scope, window);
-        let longest = requests.excess(&subject);
-        if longest.rate.faults < FAILURES_MIN || longest.threshold.is_none() {
+        let longest_window = self.long_window(scope, self.long.all.last()?);
+        let overall_excess = longest_window.excess(&subject);
+        if overall_excess.rate.faults < FAILURES_MIN || overall_excess.threshold.is_none() {
             return None;
         }
 
         // Skip windows that reach back before the alarm fired. They include healthy traffic, so a
         // low rate wouldn't indicate recovery.
-        let mut latest = None;
+        let mut since_alarm = None;
         for (length, excess) in self.excesses(scope, &subject) {
             if length > age.saturating_add(LOAD_WINDOW) {
                 break;
             }
             let excess = Excess {
-                threshold: excess.threshold.or(longest.threshold),
+                threshold: excess.threshold.or(overall_excess.threshold),
                 ..excess
             };
             if excess.is_significantly_below() {
                 return None;
             }
-            latest = Some((length, excess));
+            since_alarm = Some((length, excess));
         }
 
-        let (length, excess) = latest
+        let (length, excess) = since_alarm
             .filter(|(_, excess)| excess.rate.faults > 0)
-            .unwrap_or((window.length, longest));
-        Some(requests.unrecovered_finding(subject, excess, &window_suffix(length)))
+            .unwrap_or((longest_window.length, overall_excess));
+        Some(longest_window.unrecovered_finding(subject, excess, &window_suffix(length)))
     }
 
     /// Returns each window's length and its measurement of `subject`, shortest window first.
@@ -315,11 +304,24 @@ impl Evidence<'_> {
     ) -> impl Iterator<Item = (Duration, Excess)> {
         let windows = match subject {
             Subject::Service => &self.long.all,
-            _ => self.long.comparable(),
+            Subject::Faults(..)
+            | Subject::Successes(_)
+            | Subject::Latency(_)
+            | Subject::Instance(..) => self.long.comparable(),
         };
-        iter::once(self.recent_window(scope))
-            .chain(windows.iter().map(|window| self.long_window(scope, window)))
-            .map(|requests| (requests.length, requests.excess(subject)))
+        self.recent_then_long_windows(scope, windows)
+            .map(|window| (window.length, window.excess(subject)))
+    }
+
+    fn recent_then_long_windows<'a>(
+        &'a self,
+        scope: &'a Scope,
+        windows: &'a [Window],
+    ) -> impl Iterator<Item = RequestWindow<'a>> {
+        let long_windows = windows
+            .iter()
+            .map(move |window| self.long_window(scope, window));
+        iter::once(self.recent_window(scope)).chain(long_windows)
     }
 
     fn recent_window<'a>(&'a self, scope: &'a Scope) -> RequestWindow<'a> {
@@ -370,12 +372,12 @@ fn window_suffix(length: Duration) -> String {
 
 impl Subject {
     /// Returns the kind of alarm raised for this subject.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> FindingKind {
         match self {
-            Self::Service => Kind::ServiceHighErrorRate,
-            Self::Faults(..) | Self::Successes(_) => Kind::ReleaseHighErrorRate,
-            Self::Latency(_) => Kind::ReleaseHighLatency,
-            Self::Instance(..) => Kind::InstanceHighErrorRate,
+            Self::Service => FindingKind::ServiceHighErrorRate,
+            Self::Faults(..) | Self::Successes(_) => FindingKind::ReleaseHighErrorRate,
+            Self::Latency(_) => FindingKind::ReleaseHighLatency,
+            Self::Instance(..) => FindingKind::InstanceHighErrorRate,
         }
     }
 
@@ -407,14 +409,14 @@ impl FiringAlarm {
     /// Such an alarm resolves as soon as no window shows an outlier.
     fn subjects(&self) -> Vec<Subject> {
         match (self.kind, self.group.clone()) {
-            (Kind::ServiceHighErrorRate, _) => vec![Subject::Service],
-            (Kind::ReleaseHighErrorRate, Some(group)) => vec![
+            (FindingKind::ServiceHighErrorRate, _) => vec![Subject::Service],
+            (FindingKind::ReleaseHighErrorRate, Some(group)) => vec![
                 Subject::Faults(group.clone(), Fault::Failure),
                 Subject::Faults(group.clone(), Fault::Unsuccessful),
                 Subject::Successes(group),
             ],
-            (Kind::ReleaseHighLatency, Some(group)) => vec![Subject::Latency(group)],
-            (Kind::InstanceHighErrorRate, _) | (_, None) => Vec::new(),
+            (FindingKind::ReleaseHighLatency, Some(group)) => vec![Subject::Latency(group)],
+            (FindingKind::InstanceHighErrorRate, _) | (_, None) => Vec::new(),
         }
     }
 }

@@ -14,14 +14,16 @@ pub(crate) fn p_value(table: [[u64; 2]; 2]) -> f64 {
     let [[a, b], [c, d]] = table.map(|row| row.map(|count| count as f64));
     // Probabilities are scaled so that the observed table has weight 1. The p-value is the weight
     // of the tables at least as extreme, divided by the total weight.
-    let as_extreme = 1.0 + tail([a, d], [b, c]);
-    as_extreme / (as_extreme + tail([b, c], [a, d]))
+    let extreme_weight = 1.0 + sum_tail([a, d], [b, c]);
+    extreme_weight / (extreme_weight + sum_tail([b, c], [a, d]))
 }
 
 /// Sums the probabilities of all tables with larger `a` and `d` and smaller `b` and `c`.
 ///
+/// `[a, d]` and `[b, c]` are the observed table's diagonals.
+///
 /// The result is relative to the observed table's probability, and may be infinite.
-fn tail([a, d]: [f64; 2], [b, c]: [f64; 2]) -> f64 {
+fn sum_tail([a, d]: [f64; 2], [b, c]: [f64; 2]) -> f64 {
     let mut term = 1.0;
     let mut sum = 0.0_f64;
     for moved in (0..TERMS_MAX).map(|moved| moved as f64) {

@@ -8,10 +8,11 @@ use trimtab_proto::screens::v1alpha1::{GroupRequests, LoadHistory, LoadPeriod};
 use trimtab_registry::name::GroupName;
 use trimtab_registry::timestamp::Timestamp;
 
-use crate::load::{Load, TargetGroup};
+use crate::load::TargetGroup;
 use crate::poll::{Cursor, Poll};
 use crate::rate::Rate;
 use crate::recent_history::RecentHistory;
+use crate::service_load::ServiceLoad;
 use crate::summary::Summary;
 
 const RETENTION: Duration = Duration::from_secs(3_600);
@@ -29,7 +30,7 @@ pub struct History {
     last_poll_at: Option<Timestamp>,
     cursor: Cursor,
     /// Groups in the last poll, interned so that rows can share their names.
-    groups: BTreeSet<Arc<Group>>,
+    groups: BTreeSet<Arc<GroupKey>>,
     /// Recorded periods, oldest first.
     periods: VecDeque<Period>,
     /// A more detailed history of the last 10 minutes.
@@ -37,7 +38,7 @@ pub struct History {
 }
 
 #[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct Group {
+struct GroupKey {
     service: String,
     target: TargetGroup,
 }
@@ -51,18 +52,18 @@ struct Period {
     rows: Box<[Row]>,
 }
 
+/// One group's traffic during one period. To save space, an unknown latency is stored as 0.
 #[derive(Debug)]
 struct Row {
-    group: Arc<Group>,
-    /// Number of attempts routed by weight. Rollouts use this with `errors`, `client_faults` and
-    /// `mean_micros`.
+    group: Arc<GroupKey>,
+
+    // Rollout baselines use these fields, which cover only attempts routed by weight.
     requests: u32,
     errors: u32,
     client_faults: u32,
-    /// Mean latency. As in the other latency fields, 0 means unknown.
     mean_micros: u32,
-    /// Number of requests, however they were routed. Charts use this with `failed_requests` and the
-    /// two percentiles.
+
+    // Charts use these fields, which cover all requests, however they were routed.
     all_requests: u32,
     failed_requests: u32,
     p50_micros: u32,
@@ -79,7 +80,7 @@ impl History {
     /// Records a poll of all services, taken at `now`.
     pub fn record(&mut self, now: Timestamp, poll: &Poll) {
         let services: BTreeSet<&str> = poll.services().collect();
-        let period = self
+        let traffic = self
             .cursor
             .advance(poll, services.iter().copied())
             .unwrap_or_default();
@@ -87,25 +88,12 @@ impl History {
         let earlier_groups = std::mem::take(&mut self.groups);
         let mut rows = Vec::new();
         self.recent_history.expire(now);
-        for (service, requests) in services.into_iter().zip(&period.services) {
+        for (service, load) in services.into_iter().zip(&traffic.services) {
             let start = self.last_poll_at.unwrap_or(now);
-            self.recent_history.record(service, start..now, requests);
+            self.recent_history.record(service, start..now, load);
 
-            let target_groups: BTreeSet<&TargetGroup> = requests
-                .groups
-                .keys()
-                .chain(requests.routed_by_name.keys())
-                .chain(requests.scraped.keys())
-                .collect();
-            for target in target_groups {
-                let load = requests.groups.get(target).copied().unwrap_or_default();
-                let by_name = requests
-                    .routed_by_name
-                    .get(target)
-                    .copied()
-                    .unwrap_or_default();
-
-                let group = Group {
+            for target in target_groups(load) {
+                let group = GroupKey {
                     service: service.to_owned(),
                     target: target.clone(),
                 };
@@ -115,11 +103,7 @@ impl History {
                     .unwrap_or_else(|| Arc::new(group));
                 self.groups.insert(Arc::clone(&group));
 
-                let scraped = requests
-                    .scraped
-                    .get(target)
-                    .filter(|scraped| scraped.requests > 0);
-                let row = Row::new(group, &load, scraped.unwrap_or(&load.merge(by_name)));
+                let row = Row::new(group, load);
                 if row.requests > 0 || row.all_requests > 0 {
                     rows.push(row);
                 }
@@ -136,7 +120,7 @@ impl History {
             self.periods.push_back(Period {
                 start,
                 end: now,
-                is_partial: period.is_partial,
+                is_partial: traffic.is_partial,
                 rows: rows.into(),
             });
         }
@@ -154,9 +138,8 @@ impl History {
             .skip_while(|period| period.rows_for(service).next().is_none())
             .take_while(|period| period.end <= until);
         for period in periods {
-            let minute = minutes
-                .entry(until.saturating_duration_since(period.end).as_secs() / 60)
-                .or_default();
+            let minutes_ago = until.saturating_duration_since(period.end).as_secs() / 60;
+            let minute = minutes.entry(minutes_ago).or_default();
             minute.seconds += period.length().as_millis() as f64 / 1e3;
 
             let is_selected = |row: &&Row| {
@@ -204,6 +187,15 @@ impl History {
     }
 }
 
+/// Returns every group that has reported or scraped traffic in `load`.
+fn target_groups(load: &ServiceLoad) -> BTreeSet<&TargetGroup> {
+    load.groups
+        .keys()
+        .chain(load.routed_by_name.keys())
+        .chain(load.scraped.keys())
+        .collect()
+}
+
 impl Period {
     fn length(&self) -> Duration {
         self.end.saturating_duration_since(self.start)
@@ -220,23 +212,31 @@ impl Period {
 }
 
 impl Row {
-    fn new(group: Arc<Group>, load: &Load, display_load: &Load) -> Row {
-        let rate = Rate::from_requests(display_load);
-        let narrow = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
-        let micros = |share| {
-            let latency = display_load.latencies.quantile(share);
-            latency.map_or(0, |latency| narrow(latency.as_micros()).max(1))
+    fn new(group: Arc<GroupKey>, load: &ServiceLoad) -> Row {
+        let target = &group.target;
+        let by_weight = load.groups.get(target).copied().unwrap_or_default();
+        let by_name = load.routed_by_name.get(target).copied().unwrap_or_default();
+        let display_load = match load.scraped.get(target) {
+            Some(scraped) if scraped.requests > 0 => *scraped,
+            _ => by_weight.merge(by_name),
+        };
+
+        let rate = Rate::from_requests(&display_load);
+        let saturate = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
+        let micros = |quantile| {
+            let latency = display_load.latencies.quantile(quantile);
+            latency.map_or(0, |latency| saturate(latency.as_micros()).max(1))
         };
         Row {
             group,
-            requests: narrow(load.requests.into()),
-            errors: narrow(load.errors.into()),
-            client_faults: narrow(load.client_faults().into()),
-            mean_micros: load
+            requests: saturate(by_weight.requests.into()),
+            errors: saturate(by_weight.errors.into()),
+            client_faults: saturate(by_weight.client_faults().into()),
+            mean_micros: by_weight
                 .mean_latency()
-                .map_or(0, |mean| narrow(mean.as_micros())),
-            all_requests: narrow(rate.requests.into()),
-            failed_requests: narrow(rate.faults.into()),
+                .map_or(0, |mean| saturate(mean.as_micros())),
+            all_requests: saturate(rate.requests.into()),
+            failed_requests: saturate(rate.faults.into()),
             p50_micros: micros(0.5),
             p99_micros: micros(0.99),
         }

@@ -51,7 +51,11 @@ impl Methods {
         }
 
         let mut has_evicted = false;
-        for (method, rows) in report.methods().filter(|(method, _)| &***method != OTHER) {
+        for (method, rows) in report.methods() {
+            if &**method == OTHER {
+                continue;
+            }
+
             let served: Sums = rows
                 .iter()
                 .filter(|row| !row.status.is_unknown_method())
@@ -90,7 +94,7 @@ impl Methods {
 
         let weakest = self.tracked.iter().min_by_key(|(_, score)| **score);
         match weakest {
-            Some((name, lowest)) if score / 2 > *lowest => {
+            Some((name, lowest_score)) if score / 2 > *lowest_score => {
                 let evicted = name.clone();
                 self.tracked.insert(method.clone(), score);
                 self.tracked.remove(&evicted);

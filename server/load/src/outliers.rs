@@ -68,20 +68,20 @@ struct Candidate {
     id: InstanceId,
     rate: Rate,
     /// Highest fault rate among the other 90% of instances.
-    next_worst: Rate,
+    worst_peer_rate: Rate,
     /// Combined fault rate of the other 90% of instances.
-    others: Rate,
+    peer_rate: Rate,
 }
 
 impl Candidate {
     fn is_outlier(&self) -> bool {
-        self.rate.fraction() > FAULT_ALARM_THRESHOLD.above(self.next_worst.fraction())
-            && self.rate.is_significantly_above(self.others)
+        self.rate.fraction() > FAULT_ALARM_THRESHOLD.above(self.worst_peer_rate.fraction())
+            && self.rate.is_significantly_above(self.peer_rate)
     }
 
     /// Returns how many more faults the instance had than expected at its peers' rate.
     fn extra_faults(&self) -> u64 {
-        let expected = (self.others.fraction() * self.rate.requests as f64) as u64;
+        let expected = (self.peer_rate.fraction() * self.rate.requests as f64) as u64;
         self.rate.faults.saturating_sub(expected)
     }
 }
@@ -100,19 +100,19 @@ impl<'a> OutlierAnalysis<'a> {
     ) -> OutlierAnalysis<'a> {
         let mut outliers = Vec::new();
         let mut remainders = BTreeMap::new();
-        for (group, reported) in &load.instances {
+        for (group, instance_loads) in &load.instances {
             let group_load = load.groups.get(&Some(group.clone()));
             let group_rate = group_load.map(|load| fault.rate(load)).unwrap_or_default();
             if group_rate.faults < FAILURES_MIN && known_outliers.is_empty() {
                 continue;
             }
 
-            let rates: BTreeMap<_, _> = reported
+            let rates: BTreeMap<_, _> = instance_loads
                 .iter()
                 .map(|(id, load)| (id.clone(), fault.rate(load)))
                 .collect();
-            let instance_rate: Rate = rates.values().copied().sum();
-            let group_faults = instance_rate.faults.max(group_rate.faults);
+            let attributed_rate: Rate = rates.values().copied().sum();
+            let group_faults = attributed_rate.faults.max(group_rate.faults);
             let instances: Vec<&Instance> = view
                 .instances
                 .iter()
@@ -127,7 +127,7 @@ impl<'a> OutlierAnalysis<'a> {
                 if is_outlier || known_outliers.contains(&candidate.id) {
                     let remainder = remainders.entry(group).or_insert(Remainder {
                         faults: group_faults,
-                        requests: candidate.others.requests,
+                        requests: candidate.peer_rate.requests,
                     });
                     remainder.faults = remainder.faults.saturating_sub(candidate.extra_faults());
                 }
@@ -137,7 +137,7 @@ impl<'a> OutlierAnalysis<'a> {
                         id: candidate.id,
                         faults: candidate.rate.faults,
                         group_faults,
-                        p_value: candidate.rate.p_value_above(candidate.others),
+                        p_value: candidate.rate.p_value_above(candidate.peer_rate),
                     });
                 }
             }
@@ -184,7 +184,8 @@ impl<'a> OutlierAnalysis<'a> {
     /// Returns the best of `others` and its fault rate, if it's significantly better than `group`.
     pub(crate) fn significantly_better<'l>(
         &self,
-        (group, load): (&GroupName, &Load),
+        group: &GroupName,
+        load: &Load,
         others: impl Iterator<Item = (&'l GroupName, &'l Load)>,
     ) -> Option<(&'l GroupName, Rate)> {
         let rates = others.map(|(name, other)| (name, self.comparison_rate(name, other)));
@@ -211,19 +212,19 @@ fn unattributed_requests(attributed: Rate, requests: u64) -> f64 {
 /// The `unattributed` requests are distributed by capacity across the instances that are ready or
 /// had faults.
 fn rank_instances<'a>(
-    reported: &'a BTreeMap<InstanceId, Rate>,
+    reported_rates: &'a BTreeMap<InstanceId, Rate>,
     unattributed: f64,
     instances: &[&'a Instance],
 ) -> Vec<(&'a InstanceId, Rate)> {
     // The capacity of an instance that has since deregistered is unknown, so assume the group's
     // largest.
-    let largest = instances.iter().map(|instance| instance.capacity()).max();
-    let mut capacities: BTreeMap<_, _> = reported
+    let largest_capacity = instances.iter().map(|instance| instance.capacity()).max();
+    let mut capacities: BTreeMap<_, _> = reported_rates
         .keys()
-        .map(|id| (id, largest.unwrap_or(1)))
+        .map(|id| (id, largest_capacity.unwrap_or(1)))
         .collect();
     for instance in instances {
-        if instance.status() == Status::Ready || reported.contains_key(instance.id()) {
+        if instance.status() == Status::Ready || reported_rates.contains_key(instance.id()) {
             capacities.insert(instance.id(), instance.capacity());
         }
     }
@@ -234,7 +235,7 @@ fn rank_instances<'a>(
             requests: (unattributed * f64::from(capacity) / total_capacity).round() as u64,
             faults: 0,
         };
-        let attributed = reported.get(id).copied().unwrap_or_default();
+        let attributed = reported_rates.get(id).copied().unwrap_or_default();
         (id, attributed.merge(estimate))
     });
 
@@ -251,19 +252,19 @@ fn rank_instances<'a>(
 ///
 /// `requests` is the release's total.
 fn find_candidates(
-    reported: &BTreeMap<InstanceId, Rate>,
+    reported_rates: &BTreeMap<InstanceId, Rate>,
     requests: u64,
     instances: &[&Instance],
 ) -> Vec<Candidate> {
-    let unattributed = unattributed_requests(reported.values().copied().sum(), requests);
-    let ranked = rank_instances(reported, unattributed, instances);
+    let unattributed = unattributed_requests(reported_rates.values().copied().sum(), requests);
+    let ranked = rank_instances(reported_rates, unattributed, instances);
 
     // Compare the worst 10% (at least one instance) with the rest.
     let worst_count = (ranked.len() / 10).max(1);
     let Some((worst, peers)) = ranked.split_at_checked(worst_count) else {
         return Vec::new();
     };
-    let Some(&(_, next_worst)) = peers.first() else {
+    let Some(&(_, worst_peer_rate)) = peers.first() else {
         return Vec::new();
     };
 
@@ -276,14 +277,14 @@ fn find_candidates(
         return Vec::new();
     }
 
-    let others: Rate = peers.iter().map(|(_, rate)| *rate).sum();
+    let peer_rate: Rate = peers.iter().map(|(_, rate)| *rate).sum();
     worst
         .iter()
         .map(|&(id, rate)| Candidate {
             id: id.clone(),
             rate,
-            next_worst,
-            others,
+            worst_peer_rate,
+            peer_rate,
         })
         .collect()
 }

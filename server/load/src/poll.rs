@@ -19,7 +19,7 @@ use crate::totals;
 #[derive(Debug, Default)]
 pub struct Poll {
     /// Each replica's process ID, or `None` if it didn't respond.
-    replicas: BTreeMap<ReplicaId, Option<u64>>,
+    process_ids: BTreeMap<ReplicaId, Option<u64>>,
     /// Per-replica totals, keyed by service.
     services: HashMap<String, Vec<(ReplicaId, ServiceLoadTotals)>>,
     /// Dependency totals, keyed by calling service. Replicas repeat their failing dependencies on
@@ -53,8 +53,9 @@ pub struct Edge<'a> {
 /// Subtracting them from the next poll ensures that each request is counted in at most one period.
 #[derive(Debug, Default)]
 pub struct Cursor {
-    replicas: BTreeMap<ReplicaId, Option<u64>>,
+    process_ids: BTreeMap<ReplicaId, Option<u64>>,
     totals: HashMap<RowKey, RowTotals>,
+    /// Dependency totals, keyed by calling service and dependency.
     outgoing: HashMap<(String, DependencyKey), Requests>,
 }
 
@@ -91,10 +92,10 @@ impl Poll {
     /// Large polls are paginated. A replica counts as unreachable unless the same process served
     /// every page.
     pub fn record(&mut self, replica: ReplicaId, response: Option<LoadResponse>) {
-        let process = response.as_ref().map(|response| response.process_id);
-        let recorded_process = self.replicas.entry(replica).or_insert(process);
-        if *recorded_process != process {
-            *recorded_process = None;
+        let process_id = response.as_ref().map(|response| response.process_id);
+        let recorded_id = self.process_ids.entry(replica).or_insert(process_id);
+        if *recorded_id != process_id {
+            *recorded_id = None;
         }
 
         let response = response.unwrap_or_default();
@@ -163,9 +164,9 @@ impl Poll {
 
     /// Returns the replicas that didn't respond.
     pub fn unreachable(&self) -> impl Iterator<Item = ReplicaId> {
-        self.replicas
+        self.process_ids
             .iter()
-            .filter(|(_, process)| process.is_none())
+            .filter(|(_, process_id)| process_id.is_none())
             .map(|(replica, _)| *replica)
     }
 
@@ -181,8 +182,8 @@ impl Poll {
 
     /// Drops unreachable replicas that are known to have no callers.
     pub fn forget_idle_replicas(&mut self, may_have_callers: impl Fn(ReplicaId) -> bool) {
-        self.replicas
-            .retain(|replica, process| process.is_some() || may_have_callers(*replica));
+        self.process_ids
+            .retain(|replica, process_id| process_id.is_some() || may_have_callers(*replica));
     }
 
     /// Returns the services that have traffic, in arbitrary order.
@@ -214,30 +215,30 @@ impl Cursor {
         poll: &Poll,
         services: impl Iterator<Item = &'a str>,
     ) -> Option<Period> {
-        let before = std::mem::take(self);
-        self.replicas.clone_from(&poll.replicas);
-        self.totals.reserve(before.totals.len());
+        let previous = std::mem::take(self);
+        self.process_ids.clone_from(&poll.process_ids);
+        self.totals.reserve(previous.totals.len());
 
         let mut period = Period {
             services: Vec::new(),
-            is_partial: poll.replicas.values().any(Option::is_none),
+            is_partial: poll.process_ids.values().any(Option::is_none),
         };
         for service in services {
-            let mut load = self.advance_requests(&before, poll, service, &mut period.is_partial);
-            self.advance_outgoing(&before, poll, service, &mut load);
+            let mut load = self.advance_requests(&previous, poll, service, &mut period.is_partial);
+            self.advance_outgoing(&previous, poll, service, &mut load);
             period.services.push(load);
         }
 
-        let is_first_poll = before.replicas.is_empty();
-        (!is_first_poll).then_some(period)
+        let is_first_poll = previous.process_ids.is_empty();
+        if is_first_poll { None } else { Some(period) }
     }
 
-    /// Saves a service's inbound totals and returns their increase since `before`.
+    /// Saves a service's inbound totals and returns their increase since `previous`.
     ///
     /// Sets `is_partial` if any row's increase is unknown.
     fn advance_requests(
         &mut self,
-        before: &Cursor,
+        previous: &Cursor,
         poll: &Poll,
         service: &str,
         is_partial: &mut bool,
@@ -258,12 +259,12 @@ impl Cursor {
                 samples: Samples::from_messages(&row.samples),
             };
 
-            if before.has_same_process(poll, replica) {
+            if previous.has_same_process(poll, replica) {
                 let sum = match routing {
                     Routing::ByWeight => &mut by_weight,
                     Routing::ByName => &mut by_name,
                 };
-                add_delta(sum, row, &current, before.totals.get(&key));
+                add_delta(sum, row, &current, previous.totals.get(&key));
             } else {
                 *is_partial = true;
             }
@@ -276,10 +277,10 @@ impl Cursor {
         }
     }
 
-    /// Saves a service's verified outbound totals and adds their increase since `before` to `load`.
+    /// Saves a service's verified outbound totals and adds their increase to `load`.
     fn advance_outgoing(
         &mut self,
-        before: &Cursor,
+        previous: &Cursor,
         poll: &Poll,
         service: &str,
         load: &mut ServiceLoad,
@@ -291,8 +292,8 @@ impl Cursor {
 
             if let (Ok(group), Ok(target)) = (row.caller_group.parse(), row.service.parse()) {
                 let sum = load.outgoing.entry((group, target)).or_default();
-                if before.has_same_process(poll, dependency.replica) {
-                    let earlier = before.outgoing.get(&key).copied().unwrap_or_default();
+                if previous.has_same_process(poll, dependency.replica) {
+                    let earlier = previous.outgoing.get(&key).copied().unwrap_or_default();
                     *sum = sum.merge(total.since(earlier).unwrap_or_default());
                 }
             }
@@ -302,8 +303,8 @@ impl Cursor {
 
     /// Returns whether the same replica process served both polls, making their totals comparable.
     fn has_same_process(&self, poll: &Poll, replica: ReplicaId) -> bool {
-        let process = poll.replicas.get(&replica).copied().flatten();
-        process.is_some() && self.replicas.get(&replica) == Some(&process)
+        let process_id = poll.process_ids.get(&replica).copied().flatten();
+        process_id.is_some() && self.process_ids.get(&replica) == Some(&process_id)
     }
 }
 

@@ -32,14 +32,14 @@ pub const LATENCY_ALARM_THRESHOLD: Threshold = Threshold::new(3.0, 10.0);
 pub const SLOW_FRACTION: f64 = 0.75;
 
 /// Latency samples required for the standard comparison.
-const TIMED_MIN: u64 = 50;
+const LATENCY_SAMPLES_MIN: u64 = 50;
 /// Latency samples required for the stricter comparison used at low traffic.
-const FEW_TIMED_MIN: u64 = 5;
+const LOW_TRAFFIC_SAMPLES_MIN: u64 = 5;
 
 /// Factor by which estimated latencies must differ. It's large because the estimates are rough.
 const ESTIMATE_FACTOR: u32 = 10;
 /// Estimated latencies up to this value never count as slow.
-const SLOW_ESTIMATE: Duration = Duration::from_secs(1);
+const SLOW_ESTIMATE_MIN: Duration = Duration::from_secs(1);
 
 /// Significance level for alarms and guards.
 pub const ALPHA: f64 = 1e-5;
@@ -214,16 +214,18 @@ pub fn significantly_exceeds(count: f64, limit: f64) -> bool {
 /// by over 10 ms. If `load` has few samples, the test uses `other`'s p99 in place of the median.
 pub fn median_if_much_faster(load: &Load, other: &Load) -> Option<Duration> {
     let requests = load.latencies.requests();
-    if requests < FEW_TIMED_MIN || other.latencies.requests() < TIMED_MIN {
+    if requests < LOW_TRAFFIC_SAMPLES_MIN || other.latencies.requests() < LATENCY_SAMPLES_MIN {
         return None;
     }
 
-    let slow = load.latencies.quantile(1.0 - SLOW_FRACTION)?;
-    let quantile = if requests >= TIMED_MIN { 0.5 } else { 0.99 };
-    let baseline = other.latencies.quantile(quantile)?;
-    let is_faster =
-        1e3 * slow.as_secs_f64() > LATENCY_ALARM_THRESHOLD.above(1e3 * baseline.as_secs_f64());
-    if is_faster {
+    let latency_ms = 1e3 * load.latencies.quantile(1.0 - SLOW_FRACTION)?.as_secs_f64();
+    let quantile = if requests >= LATENCY_SAMPLES_MIN {
+        0.5
+    } else {
+        0.99
+    };
+    let baseline_ms = 1e3 * other.latencies.quantile(quantile)?.as_secs_f64();
+    if latency_ms > LATENCY_ALARM_THRESHOLD.above(baseline_ms) {
         other.latencies.quantile(0.5)
     } else {
         None
@@ -233,13 +235,16 @@ pub fn median_if_much_faster(load: &Load, other: &Load) -> Option<Duration> {
 /// Returns `load`'s estimated latency if it far exceeds the estimate for `other`.
 ///
 /// Only applies when callers don't report latency.
-pub fn slow_estimate(load: &Load, other: &Load) -> Option<Duration> {
-    let baseline = other
+pub fn estimate_if_much_slower(load: &Load, other: &Load) -> Option<Duration> {
+    if load.successes() < LOW_TRAFFIC_SAMPLES_MIN || other.requests < LATENCY_SAMPLES_MIN {
+        return None;
+    }
+
+    let limit = other
         .time_in_flight_per_request()
-        .saturating_mul(ESTIMATE_FACTOR);
-    let has_requests = load.successes() >= FEW_TIMED_MIN && other.requests >= TIMED_MIN;
-    load.latency_estimate()
-        .filter(|estimate| has_requests && *estimate > baseline.max(SLOW_ESTIMATE))
+        .saturating_mul(ESTIMATE_FACTOR)
+        .max(SLOW_ESTIMATE_MIN);
+    load.latency_estimate().filter(|estimate| *estimate > limit)
 }
 
 #[cfg(test)]

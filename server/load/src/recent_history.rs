@@ -20,21 +20,24 @@ use crate::rate::{FAILURES_MIN, FAULT_ALARM_THRESHOLD, Fault, Rate, misses_share
 use crate::service_load::ServiceLoad;
 
 /// Nominal window lengths. Windows consist of whole slices, so they can be slightly shorter.
-const WINDOWS: [Duration; 3] = [Duration::from_secs(60), Duration::from_secs(180), RETENTION];
+const WINDOW_LENGTHS: [Duration; 3] =
+    [Duration::from_secs(60), Duration::from_secs(180), RETENTION];
 const RETENTION: Duration = Duration::from_secs(600);
-const SLICE: Duration = Duration::from_secs(20);
+const SLICE_LENGTH: Duration = Duration::from_secs(20);
 
 /// Callers report once a second, so for this long after a route change, reports may still include
 /// traffic that used the old route.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// How long after a switch the new release is compared with the releases it replaced.
-const SWITCH_TRACKING: Duration = Duration::from_secs(3_600);
+const SWITCH_RETENTION: Duration = Duration::from_secs(3_600);
 
-/// Target number of requests for measuring the error rate just before and just after a switch. The
-/// second measurement also lasts at least `AFTER_SWITCH`.
+/// Target number of requests for measuring the error rate just before and just after a switch.
 const AROUND_SWITCH_REQUESTS: u64 = 30;
-const AFTER_SWITCH: Duration = Duration::from_secs(30);
+
+/// The period just after a switch. The new release's initial error rate is measured for at least
+/// this long, and only by a replica that notices the switch within this period.
+const AFTER_SWITCH_PERIOD: Duration = Duration::from_secs(30);
 
 /// Recent traffic for all services.
 #[derive(Debug, Default)]
@@ -42,7 +45,7 @@ pub struct RecentHistory {
     /// Each service's time slices, oldest first.
     slices: HashMap<String, VecDeque<Slice>>,
     solo: HashMap<String, SoloTracker>,
-    /// Each service's latest switch, kept for `SWITCH_TRACKING`.
+    /// Each service's latest switch, kept for `SWITCH_RETENTION`.
     switches: HashMap<String, Switch>,
 }
 
@@ -95,7 +98,7 @@ pub(crate) struct BeforeSwitch {
     pub(crate) group: GroupName,
     pub(crate) load: Load,
     /// Requests per second across all releases.
-    pub(crate) rate: f64,
+    pub(crate) requests_per_second: f64,
 }
 
 /// Whose pre-switch traffic a new release is compared with.
@@ -105,7 +108,7 @@ enum Baseline {
     NewRelease,
 }
 
-/// A service's traffic over consecutive polls, normally spanning up to [`SLICE`].
+/// A service's traffic over consecutive polls, normally spanning up to [`SLICE_LENGTH`].
 #[derive(Debug, Default)]
 struct Slice {
     time: Range<Timestamp>,
@@ -138,7 +141,7 @@ impl RecentHistory {
         });
 
         match slices.back_mut() {
-            Some(last) if period.end <= last.time.start.saturating_add(SLICE) => {
+            Some(last) if period.end <= last.time.start.saturating_add(SLICE_LENGTH) => {
                 last.time.end = period.end;
                 last.add(load);
             }
@@ -208,7 +211,7 @@ impl RecentHistory {
         let settled_at = change.map_or(Timestamp::UNIX_EPOCH, |change| {
             change.at.saturating_add(REPORT_DELAY)
         });
-        let comparable = slices
+        let comparable_slices = slices
             .iter()
             .rev()
             .take_while(|slice| {
@@ -223,8 +226,8 @@ impl RecentHistory {
         let solo = self.solo.get(name).map(|solo| solo.ages(now));
         LongWindows {
             all: build_windows(slices, slices.len(), now),
-            since_change: (comparable < slices.len())
-                .then(|| build_windows(slices, comparable, now)),
+            since_change: (comparable_slices < slices.len())
+                .then(|| build_windows(slices, comparable_slices, now)),
             before_switch: switch.and_then(|switch| switch.before.clone()),
             around_switch: switch.and_then(|switch| switch.around),
             solo: solo.unwrap_or_default(),
@@ -236,13 +239,13 @@ impl RecentHistory {
 fn tracked_switch(service: &Service, now: Timestamp) -> Option<&RouteChange> {
     let change = service.last_weight_change()?;
     let group = change.after.weights.only()?;
-    if now.saturating_duration_since(change.at) > SWITCH_TRACKING {
+    if now.saturating_duration_since(change.at) > SWITCH_RETENTION {
         return None;
     }
 
-    let mut replaced = change.before.as_ref()?.weights.iter();
-    let is_rollback = replaced.any(|(other, _)| service.is_older(group, other));
-    (!is_rollback).then_some(change)
+    let mut old_weights = change.before.as_ref()?.weights.iter();
+    let is_rollback = old_weights.any(|(other, _)| service.is_older(group, other));
+    if is_rollback { None } else { Some(change) }
 }
 
 /// Returns whether the new release was rolled out with `--threshold` or `--ignore`.
@@ -259,33 +262,36 @@ fn has_custom_thresholds(registry: &Registry, switch: &RouteChange) -> bool {
 fn build_windows(slices: &VecDeque<Slice>, count: usize, now: Timestamp) -> Vec<Window> {
     let mut windows = Vec::new();
     let mut groups = BTreeMap::<TargetGroup, Load>::new();
-    let mut summed = 0;
-    for length in WINDOWS {
+    let mut summed_slices = 0;
+    for length in WINDOW_LENGTHS {
         let newest = slices.iter().rev().take(count);
-        let within = newest.take_while(|slice| slice.time.start.saturating_add(length) >= now);
-        let Some(oldest) = within.clone().last() else {
+        let window_slices =
+            newest.take_while(|slice| slice.time.start.saturating_add(length) >= now);
+        let Some(oldest) = window_slices.clone().last() else {
             continue;
         };
 
         // Windows are nested, so only add the slices that the previous one didn't cover.
-        for slice in within.clone().skip(summed) {
+        for slice in window_slices.clone().skip(summed_slices) {
             for (target, load) in &slice.groups {
                 let sum = groups.entry(target.clone()).or_default();
                 *sum = sum.merge(*load);
             }
-            summed += 1;
+            summed_slices += 1;
         }
 
-        let earlier = slices
+        let earlier_loads = slices
             .iter()
             .rev()
-            .skip(summed)
+            .skip(summed_slices)
             .flat_map(|slice| &slice.groups);
         windows.push(Window {
             length: now.saturating_duration_since(oldest.time.start),
             load: ServiceLoad {
-                instances: sum_by_instance(within, &groups),
-                prior_error_rate: earlier.map(|(_, load)| Rate::from_requests(load)).sum(),
+                instances: sum_by_instance(window_slices, &groups),
+                prior_error_rate: earlier_loads
+                    .map(|(_, load)| Rate::from_requests(load))
+                    .sum(),
                 groups: groups.clone(),
                 ..ServiceLoad::default()
             },
@@ -355,7 +361,7 @@ impl Switch {
             }
         }
 
-        let is_new = now.saturating_duration_since(change.at) <= AFTER_SWITCH;
+        let is_new = now.saturating_duration_since(change.at) <= AFTER_SWITCH_PERIOD;
         Some(Self {
             revision: change.revision,
             at: change.at,
@@ -374,7 +380,7 @@ impl Switch {
             return;
         };
 
-        let is_complete = end > self.at.saturating_add(AFTER_SWITCH)
+        let is_complete = end > self.at.saturating_add(AFTER_SWITCH_PERIOD)
             && around.after.requests >= AROUND_SWITCH_REQUESTS;
         if !is_complete && let Some(load) = load.groups.get(&Some(self.group.clone())) {
             around.after = around.after.merge(Rate::from_requests(load));
@@ -399,18 +405,18 @@ impl BeforeSwitch {
             .filter(|(group, _)| is_in_baseline(Some(*group)))
             .max_by_key(|(_, weight)| *weight)?;
 
-        let before = slices.iter().filter(|slice| slice.time.end <= switch.at);
-        let start = before.clone().next()?.time.start;
-        let end = before.clone().next_back()?.time.end;
+        let earlier_slices = slices.iter().filter(|slice| slice.time.end <= switch.at);
+        let start = earlier_slices.clone().next()?.time.start;
+        let end = earlier_slices.clone().next_back()?.time.end;
         let length = end.saturating_duration_since(start);
-        let loads = before.flat_map(|slice| &slice.groups);
+        let loads = earlier_slices.flat_map(|slice| &slice.groups);
         let requests: f64 = loads.clone().map(|(_, load)| load.requests as f64).sum();
 
         let baseline_loads = loads.filter(|(target, _)| is_in_baseline(target.as_ref()));
         Some(Self {
             group: group.clone(),
             load: baseline_loads.map(|(_, load)| load).sum(),
-            rate: 1e3 * requests / length.as_millis().max(1) as f64,
+            requests_per_second: 1e3 * requests / length.as_millis().max(1) as f64,
         })
     }
 }
@@ -470,9 +476,9 @@ impl Slice {
 }
 
 impl InstanceRequests {
-    fn add(&mut self, more: InstanceRequests) {
-        self.requests = self.requests.saturating_add(more.requests);
-        self.errors = self.errors.saturating_add(more.errors);
-        self.client_faults = self.client_faults.saturating_add(more.client_faults);
+    fn add(&mut self, other: InstanceRequests) {
+        self.requests = self.requests.saturating_add(other.requests);
+        self.errors = self.errors.saturating_add(other.errors);
+        self.client_faults = self.client_faults.saturating_add(other.client_faults);
     }
 }

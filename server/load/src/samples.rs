@@ -11,9 +11,11 @@ use trimtab_registry::name::InstanceId;
 /// Maximum number of missing features per sample.
 const MISSING_FEATURES_MAX: usize = 8;
 
-/// Once there are this many rows, new rows omit the instance and bucket set. At twice this count,
-/// new rows are dropped.
+/// Row count at which new rows start to omit the instance and bucket set.
 const EXACT_ROWS_MAX: usize = 1_000;
+
+/// Row count at which new rows are dropped.
+const ROWS_MAX: usize = 2 * EXACT_ROWS_MAX;
 
 /// How long a row is kept after its last sample. This is much longer than an analysis interval.
 const ROW_LIFETIME: Duration = Duration::from_secs(60);
@@ -134,7 +136,7 @@ impl SampleTotals {
                 sample_key.instance = None;
                 sample_key.set = None;
             }
-            if self.0.len() < 2 * EXACT_ROWS_MAX || self.0.contains_key(&sample_key) {
+            if self.0.len() < ROWS_MAX || self.0.contains_key(&sample_key) {
                 let total = self.0.entry(sample_key).or_default();
                 total.responses = total.responses.saturating_add(responses);
                 total.last_sample_at = now;

@@ -123,6 +123,7 @@ impl Scrape {
             table.retain(|route, _| self.is_comparable(earlier, &SumKey::Route(route.to_owned())));
         }
 
+        // A row is monotonic if it still exists and none of its sums decreased.
         let is_monotonic = |route, old: &Row| {
             requests.rows_for(route).iter().any(|new| {
                 new.has_same_key(old) && new.sums.combine(old.sums, u64::max) == new.sums
@@ -172,12 +173,12 @@ impl Scrape {
 
 /// Assigns each route's overall mean latency to every one of its statuses.
 fn with_route_mean_latency(requests: &Table) -> Table {
-    let mut spread = requests.clone();
-    spread.retain(|route, row| {
-        let all: Sums = requests.rows_for(route).iter().sum();
-        row.sums.micros =
-            (all.micros as f64 * row.sums.requests as f64 / all.requests as f64) as u64;
+    let mut table = requests.clone();
+    table.retain(|route, row| {
+        let route_sums: Sums = requests.rows_for(route).iter().sum();
+        row.sums.micros = (route_sums.micros as f64 * row.sums.requests as f64
+            / route_sums.requests as f64) as u64;
         row.sums.requests > 0
     });
-    spread
+    table
 }

@@ -52,8 +52,8 @@ impl Summary {
 }
 
 impl Sum for Summary {
-    fn sum<I: Iterator<Item = Summary>>(all: I) -> Summary {
-        all.fold(Summary::default(), Summary::merge)
+    fn sum<I: Iterator<Item = Summary>>(summaries: I) -> Summary {
+        summaries.fold(Summary::default(), Summary::merge)
     }
 }
 

@@ -37,6 +37,9 @@ const EXACT_ROWS_MAX: usize = 1_000;
 /// time since the older mark.
 const MARK_INTERVAL: Duration = Duration::from_secs(300);
 
+/// How long a report keeps its series active, and how long a fault counts as recent.
+const ACTIVITY_WINDOW: Duration = Duration::from_secs(300);
+
 /// Minimum interval between checkpoints, and therefore the resolution of the recent window.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -110,12 +113,12 @@ impl Series {
             });
         }
 
-        add(&mut self.totals, load);
+        add_load(&mut self.totals, load);
     }
 
     /// Adds a report's per-method table. Call this after [`Self::add`] for the same report.
     pub fn add_table(&mut self, report: &Table, methods: &Methods) {
-        let mut size: usize = self.table.methods().map(|(_, rows)| rows.len()).sum();
+        let mut row_count: usize = self.table.methods().map(|(_, rows)| rows.len()).sum();
         for (method, rows) in report.methods() {
             let method = methods.tracked_name(method);
             for mut row in rows.iter().copied() {
@@ -126,8 +129,8 @@ impl Series {
                     .iter()
                     .any(|entry| entry.has_same_key(&row));
                 if !has_row {
-                    size += 1;
-                    if size > EXACT_ROWS_MAX {
+                    row_count += 1;
+                    if row_count > EXACT_ROWS_MAX {
                         row.status = row.status.class();
                     }
                 }
@@ -181,13 +184,13 @@ impl Series {
     pub fn is_active(&self, now: Duration) -> bool {
         self.checkpoints
             .back()
-            .is_some_and(|last| now.saturating_sub(last.at) < MARK_INTERVAL)
+            .is_some_and(|last| now.saturating_sub(last.at) < ACTIVITY_WINDOW)
     }
 
     /// Returns whether an unsuccessful request was reported in the last five minutes.
     pub fn has_recent_fault(&self, now: Duration) -> bool {
         self.last_fault_at
-            .is_some_and(|at| now.saturating_sub(at) < MARK_INTERVAL)
+            .is_some_and(|at| now.saturating_sub(at) < ACTIVITY_WINDOW)
     }
 
     /// Returns the error count for the last [`LOAD_WINDOW`].
@@ -223,7 +226,7 @@ fn is_in_window(at: Duration, now: Duration) -> bool {
     at + LOAD_WINDOW > now
 }
 
-fn add(totals: &mut RequestTotals, load: &Load) {
+fn add_load(totals: &mut RequestTotals, load: &Load) {
     let Load {
         requests,
         errors,

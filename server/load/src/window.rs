@@ -5,15 +5,15 @@ use std::collections::{VecDeque, vec_deque};
 /// Holds one value for each of the most recent intervals.
 #[derive(Debug)]
 pub struct Window<T> {
-    length: usize,
+    capacity: usize,
     values: VecDeque<T>,
 }
 
 impl<T> Window<T> {
-    /// Creates an empty window that holds up to `length` intervals.
-    pub fn new(length: u32) -> Self {
+    /// Creates an empty window that holds up to `capacity` intervals.
+    pub fn new(capacity: u32) -> Self {
         Self {
-            length: length as usize,
+            capacity: capacity as usize,
             values: VecDeque::new(),
         }
     }
@@ -21,7 +21,7 @@ impl<T> Window<T> {
     /// Appends a value. If the window was full, evicts and returns the oldest one.
     pub fn push(&mut self, value: T) -> Option<T> {
         self.values.push_back(value);
-        if self.values.len() > self.length {
+        if self.values.len() > self.capacity {
             self.values.pop_front()
         } else {
             None
@@ -45,7 +45,7 @@ impl<T> Window<T> {
 
     /// Returns whether the window is at capacity.
     pub fn is_full(&self) -> bool {
-        self.values.len() == self.length
+        self.values.len() == self.capacity
     }
 
     /// Removes all values.

@@ -75,7 +75,10 @@ fn asp_net_core_requests_are_counted_once() {
         http_server_request_duration_seconds_count{http_request_method="GET",http_response_status_code="500",http_route="items/{id}"} 2"#;
     for text in [prometheus_net, otel, &[prometheus_net, otel].concat()] {
         let requests = parse(text).unwrap().requests;
-        assert_eq!(probes::busiest(&requests), "GET items/{id} (2)");
+        assert_eq!(
+            probes::format_busiest_routes(&requests),
+            "GET items/{id} (2)"
+        );
     }
 }
 
@@ -89,7 +92,7 @@ fn handlers_named_after_probe_paths_are_excluded() {
     ];
     let text = String::from_iter(names.map(|name| requests(name, 200, 1)));
     assert_eq!(
-        probes::busiest(&parse(text).unwrap().requests),
+        probes::format_busiest_routes(&parse(text).unwrap().requests),
         "/a.health (1), user-metrics (1)"
     );
 }
@@ -142,7 +145,7 @@ fn parser_skips_long_or_malformed_lines_and_tolerates_invalid_utf8() {
     ]
     .concat();
     assert_eq!(
-        probes::busiest(&parse(text).unwrap().requests),
+        probes::format_busiest_routes(&parse(text).unwrap().requests),
         "/d (8), /c_ (4)"
     );
 }
@@ -181,7 +184,11 @@ fn invalid_value_is_skipped_without_distorting_counters() {
         ];
         let found = scrapes.windows(2).map(|pair| {
             let delta = pair[1].since(&pair[0]).unwrap();
-            format!("{} {:?}", probes::busiest(&delta.requests), delta.metrics)
+            format!(
+                "{} {:?}",
+                probes::format_busiest_routes(&delta.requests),
+                delta.metrics
+            )
         });
         assert_eq!(
             Vec::from_iter(found),
@@ -229,7 +236,7 @@ fn scanner_paths_are_bounded_and_do_not_evict_real_routes() {
     });
     assert!(later.requests.methods().len() <= ROUTES_MAX);
     assert_eq!(
-        probes::busiest(&later.since(&earlier).unwrap().requests),
+        probes::format_busiest_routes(&later.since(&earlier).unwrap().requests),
         "/real (30), other (30)"
     );
 }

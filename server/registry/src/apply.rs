@@ -89,9 +89,9 @@ impl Registry {
         let is_new = |change: &&Arc<RouteChange>| change.revision == self.applied.revision();
         let changes = changed.flat_map(|service| {
             let routes = service.history().take_while(is_new);
-            // Skip rollout entries, because rollout commands emit those events themselves. A
-            // rollout can change state without producing a new view, and this function would miss
-            // such a change.
+            // Skip the history entries about rollouts, because rollout commands emit their own
+            // events. They have to: this function only visits services whose view changed, and a
+            // rollout can change state without changing the view.
             let others = service.other_changes().take_while(is_new);
             routes.chain(others.filter(|change| change.kind != ChangeKind::Rollout))
         });

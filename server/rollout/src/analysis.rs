@@ -44,7 +44,7 @@ use crate::signals::options::{settings_for, signals_for};
 use crate::signals::{
     Comparison, ERROR_RATE, IN_FLIGHT, LATENCY, RESTARTS, SUCCESS_RATE, Signal, Source, TRAFFIC,
 };
-use crate::step::{self, MINUTE, Phase, Step, interval_seconds};
+use crate::step::{self, INTERVALS_PER_MINUTE, Phase, Step, interval_seconds};
 
 /// Time allowed for callers to connect to a newly ready canary and start reporting.
 const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(6);
@@ -59,7 +59,7 @@ pub(crate) struct Analysis {
     shared: SharedState,
     health: Health,
     pub(crate) metrics: Metrics,
-    pub(crate) windows: QueryWindows,
+    pub(crate) query_windows: QueryWindows,
     compression: Compression,
     /// Mean number of in-flight requests in the last interval.
     in_flight: Option<Sides<f64>>,
@@ -101,11 +101,11 @@ struct SharedState {
     #[prost(message, required, tag = "1")]
     clock: Clock,
     #[prost(message, optional, tag = "2")]
-    health: Option<health::State>,
+    health: Option<health::HealthCheckpoint>,
     #[prost(message, required, tag = "3")]
-    canary_starts: ColdStarts,
+    canary_cold_starts: ColdStarts,
     #[prost(message, required, tag = "4")]
-    control_starts: ColdStarts,
+    control_cold_starts: ColdStarts,
     /// Requests to the canary across all steps.
     #[prost(uint64, tag = "5")]
     canary_requests: u64,
@@ -137,8 +137,12 @@ pub(crate) struct Snapshot<'a> {
 impl Analysis {
     /// Resumes from a checkpoint, which may be empty. Sliding windows always start empty.
     ///
-    /// `before` summarizes each minute before the rollout, newest first.
-    pub(crate) fn new(plan: &Plan, checkpoint: ServiceCheckpoint, before: &[Summary]) -> Self {
+    /// `baseline_minutes` summarizes each minute before the rollout, newest first.
+    pub(crate) fn new(
+        plan: &Plan,
+        checkpoint: ServiceCheckpoint,
+        baseline_minutes: &[Summary],
+    ) -> Self {
         let signals = signals_for(plan).map(|signal| {
             let settings = signal.settings(plan);
             let state = checkpoint.signals.get(signal.name);
@@ -156,9 +160,9 @@ impl Analysis {
         // an earlier bake, so reset the clock and the stream count.
         if checkpoint.analysis.is_none() {
             shared.preexisting_streams = None;
-            shared.clock = Clock::new(before, interval_seconds(plan));
+            shared.clock = Clock::new(baseline_minutes, interval_seconds(plan));
         }
-        shared.clock.seen = 0;
+        shared.clock.observed_intervals = 0;
 
         let settings = HealthSettings {
             failures: settings_for(plan, ERROR_RATE),
@@ -168,9 +172,9 @@ impl Analysis {
         Self {
             signals: signals.collect(),
             shared,
-            health: Health::new(health, before, plan, settings),
+            health: Health::new(health, baseline_minutes, plan, settings),
             metrics: Metrics::default(),
-            windows: QueryWindows::default(),
+            query_windows: QueryWindows::default(),
             compression: Compression::default(),
             in_flight: None,
             scraped: Vec::new(),
@@ -220,11 +224,11 @@ impl Analysis {
             // From the bake onward, each step starts new query windows. Earlier steps share their
             // windows, because those steps only check that the queries work and may be shorter than
             // a window.
-            self.windows = QueryWindows::default();
+            self.query_windows = QueryWindows::default();
         }
 
-        self.shared.clock.counted = 0;
-        self.shared.clock.seen = 0;
+        self.shared.clock.counted_intervals = 0;
+        self.shared.clock.observed_intervals = 0;
         self.findings = None;
 
         // The canary's streams stay open after a step back, so count them again to keep them out of
@@ -235,7 +239,7 @@ impl Analysis {
         }
         if step.phase == Phase::FullTraffic {
             // The control goes idle now, so it will be cold again if the rollout steps back.
-            self.shared.control_starts = ColdStarts::default();
+            self.shared.control_cold_starts = ColdStarts::default();
         }
 
         self.verdict = CanaryAnalysis {
@@ -250,7 +254,7 @@ impl Analysis {
 
     /// Restarts the step's timer, keeping the accumulated evidence.
     pub(crate) fn restart_clock(&mut self) {
-        self.shared.clock.counted = 0;
+        self.shared.clock.counted_intervals = 0;
         self.health.restart_clock();
     }
 
@@ -278,7 +282,9 @@ impl Analysis {
         });
 
         let mut findings = Findings::default();
-        if let Some(gone) = self.check_canary_gone(snapshot, canary, &instances.canary, &ready) {
+        if let Some(gone) =
+            self.track_canary_availability(snapshot, canary, &instances.canary, &ready)
+        {
             findings.signals.push((Classification::WorseCount, gone));
         }
 
@@ -288,14 +294,14 @@ impl Analysis {
 
             let mut interval = Interval::new(load, canary);
             interval.newly_compressed = self.compression.record(&interval.sides);
-            interval.query_results = std::mem::take(&mut self.windows.query_results);
+            interval.query_results = std::mem::take(&mut self.query_windows.query_results);
             let has_started = snapshot.elapsed > 0;
             let seconds = step::interval(plan).as_secs_f64();
             self.metrics
                 .end_interval(&mut interval, load, canary, &step, has_started, seconds);
             self.record_in_flight_change(&mut interval, plan);
 
-            self.scraped = interval.scraped(canary);
+            self.scraped = interval.scraped_loads(canary);
             self.bypass = if plan.allow_bypass {
                 None
             } else {
@@ -321,7 +327,7 @@ impl Analysis {
         });
         let before = self.in_flight.replace(in_flight).unwrap_or(in_flight);
         for side in Side::BOTH {
-            interval.sides[side].opened = in_flight[side] - before[side];
+            interval.sides[side].in_flight_change = in_flight[side] - before[side];
         }
     }
 
@@ -329,7 +335,7 @@ impl Analysis {
     ///
     /// A canary whose instances are all unready isn't reported if an operator drained any of them.
     /// It also isn't reported if the control is unready too, since that suggests an external cause.
-    fn check_canary_gone(
+    fn track_canary_availability(
         &mut self,
         snapshot: &Snapshot<'_>,
         canary: &Canary,
@@ -347,7 +353,7 @@ impl Analysis {
             _ if is_down || instances.is_empty() => self.gone_intervals.saturating_add(1),
             _ => 0,
         };
-        if self.gone_intervals <= MINUTE {
+        if self.gone_intervals <= INTERVALS_PER_MINUTE {
             return None;
         }
 
@@ -380,7 +386,7 @@ impl Analysis {
         let shared = &mut self.shared;
         let verdict = &mut self.verdict;
 
-        let mut added = shared.clock.record(interval.requests());
+        let mut added_intervals = shared.clock.record(interval.requests());
         let sides = &mut interval.sides;
         if is_connecting {
             // While callers are connecting, requests that can't reach the canary go to another
@@ -389,12 +395,12 @@ impl Analysis {
             let unreachable = std::mem::take(&mut sides.canary.load.unreachable);
             let has_missed_requests = unreachable > 0 || ready.canary.is_empty();
             if has_missed_requests && sides.canary.load.requests == 0 {
-                added = 0;
+                added_intervals = 0;
             }
         }
         // Idle intervals count too if the plan doesn't require traffic.
         if plan.if_no_data == IfNoData::Continue || plan.ignore.iter().any(|name| name == TRAFFIC) {
-            added = 1;
+            added_intervals = 1;
         }
 
         let requests = sides.as_ref().map(|sample| sample.load.requests);
@@ -409,13 +415,13 @@ impl Analysis {
                 .div_duration_f64(step::interval(plan));
             shared.preexisting_streams.get_or_insert(in_flight);
         }
-        shared.clock.since_full_traffic += u32::from(rollout.has_shipped);
+        shared.clock.intervals_since_shipping += u32::from(rollout.has_shipped);
 
         shared
-            .canary_starts
+            .canary_cold_starts
             .exclude_errors(&mut sides.canary, &ready.canary);
         shared
-            .control_starts
+            .control_cold_starts
             .exclude_errors(&mut sides.control, &ready.control);
 
         // The canary is warm once it has served enough requests per instance. If it has no traffic
@@ -424,7 +430,9 @@ impl Analysis {
             shared.canary_requests == 0 && plan.if_no_data == IfNoData::Continue;
         let is_warm = shared.canary_requests >= WARMUP_REQUESTS * ready.canary.len() as u64
             || continues_without_traffic;
-        shared.clock.advance(added, snapshot.elapsed, is_warm);
+        shared
+            .clock
+            .advance(added_intervals, snapshot.elapsed, is_warm);
 
         Context {
             rollout,
@@ -433,21 +441,21 @@ impl Analysis {
             instances,
             ready,
             clock: shared.clock,
-            elapsed: snapshot.elapsed,
+            elapsed_intervals: snapshot.elapsed,
             now: snapshot.now,
             requests: Sides::new(verdict.canary_requests, verdict.control_requests),
             origin: interval.origin,
             metrics,
-            cold_start_errors: shared.canary_starts.failures,
-            requests_since_cold_start_error: shared.canary_starts.later_requests,
+            cold_start_errors: shared.canary_cold_starts.excluded_errors,
+            requests_since_cold_start_error: shared.canary_cold_starts.requests_since_error,
             has_baseline: self.health.has_baseline(),
             is_connecting,
             preexisting_streams: shared.preexisting_streams.unwrap_or(0.0),
         }
     }
 
-    /// Returns whether callers may still be connecting after the first step, a restart or an
-    /// undrain.
+    /// Records whether the canary is unready, and returns whether callers may still be connecting
+    /// to it after the first step, a restart or an undrain.
     fn update_connecting(
         &mut self,
         snapshot: &Snapshot<'_>,
@@ -485,7 +493,7 @@ impl Analysis {
         self.evidence = 0.0;
         self.needs_checkpoint = false;
 
-        let mut results = Vec::new();
+        let mut assessments = Vec::new();
         for entry in &mut self.signals {
             let signal = entry.signal;
             let has_control = context.step.phase < Phase::FullTraffic;
@@ -499,15 +507,15 @@ impl Analysis {
             let assessment = entry.assess(context, interval, &self.health, earlier);
             self.evidence = self.evidence.max(assessment.evidence);
             self.needs_checkpoint |= assessment.needs_checkpoint;
-            results.push((signal.name, assessment));
+            assessments.push((signal.name, assessment));
         }
 
         // Give passing and skipped signals the same sort key, so that they stay in the order in
         // which the signals are defined.
-        results.sort_by_key(|(_, assessment)| {
+        assessments.sort_by_key(|(_, assessment)| {
             Reverse(assessment.classification.max(Classification::Skipped))
         });
-        results
+        assessments
     }
 
     /// Evaluates the signals and records the results in the verdict and in `findings`.
@@ -517,23 +525,23 @@ impl Analysis {
         interval: &Interval,
         findings: &mut Findings,
     ) {
-        let results = self.assess_signals(context, interval);
+        let assessments = self.assess_signals(context, interval);
         let formatter = MessageFormatter::new(&context.rollout.plan, context.canary);
         let service = || context.canary.service.clone();
 
         // Report crashes first, since any errors are probably a symptom of them.
-        let crashes = results
+        let crashes = assessments
             .iter()
-            .find(|(name, restarts)| {
+            .find(|(name, assessment)| {
                 *name == RESTARTS
-                    && restarts.classification != Classification::Skipped
-                    && !restarts.findings.is_empty()
+                    && assessment.classification != Classification::Skipped
+                    && !assessment.findings.is_empty()
             })
-            .map(|(_, restarts)| restarts.findings.clone());
+            .map(|(_, assessment)| assessment.findings.clone());
 
         let mut bad_response_rate = 0.0;
         let mut control_loss = None;
-        for (name, assessment) in results {
+        for (name, assessment) in assessments {
             control_loss = control_loss.or(assessment.control_loss);
             if assessment.classification == Classification::WorseCount {
                 bad_response_rate += assessment.bad_response_rate;
@@ -541,13 +549,7 @@ impl Analysis {
 
             let classification = assessment.classification;
             let message = formatter.message(&assessment.findings);
-            let cause = match classification {
-                Classification::ServiceWorse | Classification::ServiceUnstable => {
-                    Cause::ServiceWorse
-                }
-                Classification::Suspected => Cause::CanarySuspected,
-                _ => Cause::Analysis,
-            };
+            let cause = cause_for(classification);
             let reason = match &crashes {
                 Some(crashes)
                     if name != RESTARTS && classification >= Classification::Suspected =>
@@ -586,8 +588,24 @@ impl Analysis {
         DurableState {
             is_bypassed: self.bypass.is_some(),
             is_control_worse: !self.verdict.control_problem.is_empty(),
-            cold_start_errors: self.shared.canary_starts.failures,
+            cold_start_errors: self.shared.canary_cold_starts.excluded_errors,
         }
+    }
+}
+
+/// Returns the cause to report for a move that a signal's classification led to.
+fn cause_for(classification: Classification) -> Cause {
+    match classification {
+        Classification::ServiceWorse | Classification::ServiceUnstable => Cause::ServiceWorse,
+        Classification::Suspected => Cause::CanarySuspected,
+        Classification::Pass
+        | Classification::Skipped
+        | Classification::TooFewRequests
+        | Classification::Inconclusive
+        | Classification::WorseUnderLoad
+        | Classification::WorseMean
+        | Classification::SustainedWorseMean
+        | Classification::WorseCount => Cause::Analysis,
     }
 }
 
@@ -610,9 +628,9 @@ impl SignalState {
             assessment.add_finding(Finding::FromInstanceMetrics);
         }
 
-        let is_count = matches!(
+        let is_count_based = matches!(
             self.signal.source,
-            Source::Counts(..) | Source::Restarts(_) | Source::Responses(_)
+            Source::Counts(..) | Source::Restarts { .. } | Source::Responses { .. }
         );
         if self.is_ignored {
             assessment = Assessment {
@@ -621,7 +639,7 @@ impl SignalState {
             };
         } else if let Some(earlier) = earlier
             && earlier.verdict() == SignalVerdict::Fail
-            && is_count
+            && is_count_based
             && context.step.phase <= Phase::Bake
         {
             // The signal already failed in this step, but the rollback was blocked. Keep the

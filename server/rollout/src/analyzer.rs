@@ -30,15 +30,15 @@ use crate::queries::{Queries, QuerySubject, QueryTarget};
 use crate::reason::{Clause, Reason};
 use crate::sides::Sides;
 use crate::signals::EVIDENCE_THRESHOLD;
-use crate::step::{self, LONG_WINDOW, MINUTE, Phase, Step, TREND, WAIT_MAX};
+use crate::step::{self, INTERVALS_PER_MINUTE, LONG_WINDOW, Phase, Step, TREND, WAIT_MAX};
 
 /// How long after shipping a rollout can still step back.
 const STEP_BACK_SECONDS: u32 = 3_600;
 
-/// A low-traffic step gets extra time to collect data before it can be held. The extra time ends
-/// when the service has received this many requests, or when the step has run for
-/// `COLLECTION_BAKES_MAX` times the bake duration.
+/// Request count at which a low-traffic step stops getting extra time to collect data.
 const COLLECTION_REQUESTS_MAX: u64 = 4_000;
+
+/// How long a low-traffic step may collect data before it can be held, in bake durations.
 const COLLECTION_BAKES_MAX: u32 = 12;
 
 /// The leader's analysis of one rollout.
@@ -65,18 +65,23 @@ pub struct Analyzer {
 struct SuspectedDependency {
     dependency: Dependency,
     /// Intervals since the dependency was last identified as the likely cause.
-    age: u32,
+    age_intervals: u32,
 }
 
 impl Analyzer {
     /// Resumes analysis from the rollout's checkpoint, using `history` for the baseline.
     pub fn new(rollout: &Rollout, history: &History) -> Self {
         let mut state = stored_checkpoint(rollout);
-        let mut stored = std::mem::take(&mut state.services).into_iter();
+        let mut service_checkpoints = std::mem::take(&mut state.services).into_iter();
         let services = rollout.canaries.iter().map(|canary| {
             let service = canary.service.as_str();
-            let before = history.minutes(service, &canary.controls, canary.baseline_until);
-            Analysis::new(&rollout.plan, stored.next().unwrap_or_default(), &before)
+            let baseline_minutes =
+                history.minutes(service, &canary.controls, canary.baseline_until);
+            Analysis::new(
+                &rollout.plan,
+                service_checkpoints.next().unwrap_or_default(),
+                &baseline_minutes,
+            )
         });
 
         let mut analyzer = Self {
@@ -170,10 +175,13 @@ impl Analyzer {
     pub(crate) fn set_dependency(&mut self, latest: Option<Dependency>) {
         let mut earlier = self.dependency.take();
         if let Some(earlier) = &mut earlier {
-            earlier.age += 1;
+            earlier.age_intervals += 1;
         }
-        let earlier = earlier.filter(|earlier| earlier.age <= TREND);
-        let latest = latest.map(|dependency| SuspectedDependency { dependency, age: 0 });
+        let earlier = earlier.filter(|earlier| earlier.age_intervals <= TREND);
+        let latest = latest.map(|dependency| SuspectedDependency {
+            dependency,
+            age_intervals: 0,
+        });
 
         // Prefer a dependency that changed recently. A tie goes to `latest`, because `max_by_key`
         // returns the last maximum.
@@ -213,7 +221,7 @@ impl Analyzer {
         at: Duration,
         result: Result<Scrape, ScrapeError>,
     ) {
-        if let Some(service) = self.services.get_mut(target.service) {
+        if let Some(service) = self.services.get_mut(target.service_index) {
             service.metrics.add_scrape(target, at, result);
         }
     }
@@ -226,10 +234,10 @@ impl Analyzer {
         now: Timestamp,
     ) -> Vec<QueryTarget> {
         let mut targets = Vec::new();
-        let has_queries = self
+        let runs_queries = self
             .step(rollout)
             .is_some_and(|step| step.phase <= Phase::Bake);
-        if !rollout.is_under_analysis() || !has_queries {
+        if !rollout.is_under_analysis() || !runs_queries {
             return targets;
         }
 
@@ -247,7 +255,7 @@ impl Analyzer {
             };
             for name in &rollout.plan.queries {
                 let query = queries.get(name);
-                targets.extend(analysis.windows.take_due(name, query, &subject, now));
+                targets.extend(analysis.query_windows.take_due(name, query, &subject, now));
             }
         }
         targets
@@ -261,8 +269,8 @@ impl Analyzer {
         target: &QueryTarget,
         result: Result<[Option<f64>; 2], String>,
     ) {
-        if let Some(service) = self.services.get_mut(target.service) {
-            service.windows.record(target, result);
+        if let Some(service) = self.services.get_mut(target.service_index) {
+            service.query_windows.record(target, result);
         }
     }
 
@@ -345,6 +353,7 @@ impl Analyzer {
         let stay = (Move::Stay, Reason::default());
         let is_paused = rollout.state == State::Paused;
         let state = &mut self.state;
+        let has_control_problem = worse_control.is_some() || state.is_rollback_unsafe;
 
         match action {
             // Arm order matters: rolling back is the only move that a paused rollout can make.
@@ -368,15 +377,15 @@ impl Analyzer {
                 (Move::Return, reason)
             }
             Action::Advance => self.pass_step(rollout),
-            _ if !state.has_warned && (worse_control.is_some() || state.is_rollback_unsafe) => {
+            _ if has_control_problem && !state.has_warned => {
                 state.has_warned = true;
-                let earlier = || {
+                let stored_reason = || {
                     Reason::new(
                         Cause::ControlWorse,
                         Clause::Text(state.step_back_reason.clone()),
                     )
                 };
-                (Move::Warn, worse_control.unwrap_or_else(earlier))
+                (Move::Warn, worse_control.unwrap_or_else(stored_reason))
             }
             Action::Hold => (Move::Hold, reason),
             // Only release a hold once the windows are full. A new leader's empty windows look
@@ -511,7 +520,7 @@ impl Analyzer {
         let has_minute_of_data = self
             .services
             .iter()
-            .all(|service| service.clock().seen >= MINUTE)
+            .all(|service| service.clock().observed_intervals >= INTERVALS_PER_MINUTE)
             || state.elapsed_intervals >= LONG_WINDOW;
         let has_control_capacity = rollout.canaries.iter().all(|canary| {
             let service = registry.service(&canary.service);
@@ -552,22 +561,22 @@ impl Analyzer {
         waits_for: Option<&Reason>,
     ) -> Option<Reason> {
         let monitoring_intervals = step::intervals_for(&rollout.plan, STEP_BACK_SECONDS);
-        let is_over = self
+        let is_monitoring_over = self
             .services
             .iter()
-            .any(|service| service.clock().since_full_traffic >= monitoring_intervals);
+            .any(|service| service.clock().intervals_since_shipping >= monitoring_intervals);
         let cannot_analyze = self
             .services
             .iter()
             .all(|service| service_skip_reason(&service.verdict).is_some());
         let has_ended = !rollout.is_live()
-            && (is_over || cannot_analyze || !registry.has_controls_available(rollout));
+            && (is_monitoring_over || cannot_analyze || !registry.has_controls_available(rollout));
 
         if !has_ended {
             return None;
         }
         match waits_for {
-            Some(reason) if is_over => Some(reason.clone()),
+            Some(reason) if is_monitoring_over => Some(reason.clone()),
             _ => Some(Reason::default()),
         }
     }
@@ -581,14 +590,14 @@ impl Analyzer {
     ///
     /// Holding such a rollout is pointless, since the operator could only wait as well.
     fn is_collecting_requests(&self, rollout: &Rollout) -> bool {
-        let limit =
+        let intervals_max =
             COLLECTION_BAKES_MAX * step::intervals_for(&rollout.plan, rollout.plan.bake_seconds);
         let is_collecting = |service: &Analysis| {
             let requests = service.verdict.canary_requests + service.verdict.control_requests;
             requests < COLLECTION_REQUESTS_MAX && !service.clock().is_missing_traffic()
         };
 
-        self.state.elapsed_intervals < limit && self.services.iter().any(is_collecting)
+        self.state.elapsed_intervals < intervals_max && self.services.iter().any(is_collecting)
     }
 
     /// Returns whether the step's timer has started, which happens once all polling callers have
@@ -604,7 +613,7 @@ impl Analyzer {
     fn counted_intervals(&self) -> u32 {
         self.services
             .iter()
-            .map(|service| service.clock().counted)
+            .map(|service| service.clock().counted_intervals)
             .min()
             .unwrap_or(0)
     }
@@ -617,7 +626,7 @@ impl Analyzer {
             .map_or(0, |step| step.intervals.min(LONG_WINDOW));
         self.services
             .iter()
-            .all(|service| service.clock().seen >= window)
+            .all(|service| service.clock().observed_intervals >= window)
     }
 
     /// Returns the move that follows a passed step: either a planned pause or the next step.
@@ -633,14 +642,17 @@ impl Analyzer {
 
         // Don't pause again on steps that are being repeated after a step back.
         let plan = &rollout.plan;
-        let is_new = step.index == self.state.highest_step;
-        if is_new && plan.pause_for_checks && rollout.resumed_from == Cause::None {
+        let is_highest_step = step.index == self.state.highest_step;
+        if is_highest_step && plan.pause_for_checks && rollout.resumed_from == Cause::None {
             return (
                 Move::Pause,
                 Reason::new(Cause::Check, Clause::AwaitingCheck(step.share)),
             );
         }
-        if is_new && plan.pause_at.contains(&step.share) && rollout.resumed_from != Cause::PauseAt {
+        if is_highest_step
+            && plan.pause_at.contains(&step.share)
+            && rollout.resumed_from != Cause::PauseAt
+        {
             return (
                 Move::Pause,
                 Reason::new(Cause::PauseAt, Clause::PlannedPause(step.share)),
@@ -670,7 +682,9 @@ fn find_blocker(registry: &Registry, rollout: &Rollout, action: Action) -> Optio
             return registry.check_step(rollout, step).err().map(Reason::from);
         }
         Action::StepBack => registry.check_step_back(rollout).err(),
-        _ => registry.check_roll_back(rollout).err(),
+        Action::RollBack | Action::TryRollBack | Action::Run | Action::Wait(_) | Action::Hold => {
+            registry.check_roll_back(rollout).err()
+        }
     };
     rejection
         .map(|rejection| Reason::new(Cause::ControlTooSmall, Clause::Text(rejection.to_string())))

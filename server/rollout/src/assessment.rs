@@ -11,7 +11,7 @@ use crate::finding::{Control, Finding};
 use crate::interval::Origin;
 use crate::metrics::release::ReleaseMetrics;
 use crate::sides::Sides;
-use crate::step::{MINUTE, Step};
+use crate::step::{INTERVALS_PER_MINUTE, Step};
 
 /// One service's rollout state at the end of an interval.
 pub(crate) struct Context<'a> {
@@ -24,7 +24,7 @@ pub(crate) struct Context<'a> {
     pub(crate) ready: Sides<Vec<&'a Instance>>,
     pub(crate) clock: Clock,
     /// Intervals elapsed in this step, including idle ones.
-    pub(crate) elapsed: u32,
+    pub(crate) elapsed_intervals: u32,
     pub(crate) now: Timestamp,
     /// Requests to each release in this step.
     pub(crate) requests: Sides<u64>,
@@ -83,6 +83,7 @@ pub(crate) enum Classification {
     /// The canary may have a problem, but collecting more traffic at this share wouldn't settle the
     /// question.
     Suspected,
+    /// The service as a whole is persistently worse than its baseline, or is in an outage.
     ServiceWorse,
     /// The canary is worse after the bake, possibly just because its instances carry more load than
     /// the control's.
@@ -91,6 +92,7 @@ pub(crate) enum Classification {
     WorseMean,
     /// An average has regressed and isn't improving, even though the canary has warmed up.
     SustainedWorseMean,
+    /// A signal that counts events, such as errors or restarts, has failed.
     WorseCount,
 }
 
@@ -100,11 +102,11 @@ impl Context<'_> {
     /// Requests are counted when they complete. During this minute, requests sent before the step
     /// back may still time out, which would skew a comparison.
     pub(crate) fn is_after_step_back(&self) -> bool {
-        self.rollout.stepped_back_from.is_some() && self.elapsed < MINUTE
+        self.rollout.stepped_back_from.is_some() && self.elapsed_intervals < INTERVALS_PER_MINUTE
     }
 
     pub(crate) fn is_step_time_elapsed(&self) -> bool {
-        self.clock.counted >= self.step.intervals
+        self.clock.counted_intervals >= self.step.intervals
     }
 }
 
@@ -127,8 +129,15 @@ impl Classification {
         match self {
             Classification::Pass => SignalVerdict::Pass,
             Classification::Skipped => SignalVerdict::Skipped,
-            _ if self < Classification::ServiceWorse => SignalVerdict::Inconclusive,
-            _ => SignalVerdict::Fail,
+            Classification::TooFewRequests
+            | Classification::ServiceUnstable
+            | Classification::Inconclusive
+            | Classification::Suspected => SignalVerdict::Inconclusive,
+            Classification::ServiceWorse
+            | Classification::WorseUnderLoad
+            | Classification::WorseMean
+            | Classification::SustainedWorseMean
+            | Classification::WorseCount => SignalVerdict::Fail,
         }
     }
 }
@@ -146,7 +155,10 @@ pub(crate) fn metric(
         canary: values.canary,
         control: values.control,
         threshold,
-        exceeds_threshold: threshold.is_some() && values.canary > threshold,
+        exceeds_threshold: values
+            .canary
+            .zip(threshold)
+            .is_some_and(|(canary, threshold)| canary > threshold),
     }
 }
 

@@ -64,25 +64,29 @@ pub fn is_for_current_step(checkpoint: &RolloutCheckpoint, rollout: &Rollout) ->
 
 /// Returns whether the rollout can detect service-wide degradation, which requires a baseline.
 pub fn monitors_service(checkpoint: &RolloutCheckpoint) -> bool {
-    // The current step's verdict is empty until the first interval completes, so it may not show
-    // that the `service` signal is being skipped. Check the bake's verdict too.
+    // Without a baseline, the `service` signal is skipped. Look for that in the bake's analysis as
+    // well as the current step's, which is empty until the step's first interval completes.
     checkpoint.services.iter().any(|service| {
-        let mut verdicts = service.analysis.iter().chain(&service.bake);
-        verdicts.all(|verdict| service_skip_reason(verdict).is_none())
+        let mut analyses = service.analysis.iter().chain(&service.bake);
+        analyses.all(|analysis| service_skip_reason(analysis).is_none())
     })
 }
 
 /// Returns why the `service` signal was skipped, if it was.
-pub(crate) fn service_skip_reason(verdict: &CanaryAnalysis) -> Option<&str> {
-    verdict
+pub(crate) fn service_skip_reason(analysis: &CanaryAnalysis) -> Option<&str> {
+    analysis
         .signals
         .iter()
         .find(|result| result.name == SERVICE && result.verdict() == SignalVerdict::Skipped)
         .map(|result| result.message.as_str())
 }
 
-pub(crate) fn has_verdict(verdict: &CanaryAnalysis, signal: &str, expected: SignalVerdict) -> bool {
-    verdict
+pub(crate) fn has_verdict(
+    analysis: &CanaryAnalysis,
+    signal: &str,
+    expected: SignalVerdict,
+) -> bool {
+    analysis
         .signals
         .iter()
         .any(|result| result.name == signal && result.verdict() == expected)

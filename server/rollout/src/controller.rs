@@ -27,7 +27,7 @@ use crate::metrics::ScrapeTarget;
 use crate::moves::Dependency;
 use crate::queries::{Queries, QueryTarget};
 use crate::reason::Reason;
-use crate::step::{MINUTE, interval_seconds};
+use crate::step::{INTERVALS_PER_MINUTE, interval_seconds};
 
 /// Minimum time between calls to [`Controller::tick`].
 pub const TICK: Duration = Duration::from_secs(1);
@@ -57,6 +57,7 @@ pub enum Decision {
     },
 }
 
+/// The leader's in-memory state for one open rollout.
 #[derive(Debug)]
 struct TrackedRollout {
     /// Ticks remaining in the current interval.
@@ -64,6 +65,7 @@ struct TrackedRollout {
     /// Intervals since a checkpoint was last proposed.
     unsaved_intervals: u32,
     analyzer: Analyzer,
+    /// Turns the replicas' running totals into per-interval traffic.
     cursor: Cursor,
     /// Why the last teardown was rejected.
     teardown_rejection: Option<Finding>,
@@ -113,13 +115,12 @@ impl Controller {
     /// A step's timer doesn't start until those callers catch up.
     pub fn await_callers(&mut self, registry: &Registry, services: &[ServiceName]) {
         for (id, tracked) in &mut self.rollouts {
-            let mut canaries = registry
-                .rollouts()
-                .get(*id)
-                .into_iter()
-                .flat_map(|rollout| &rollout.canaries);
-            tracked.analyzer.awaits_callers =
-                canaries.any(|canary| services.contains(&canary.service));
+            tracked.analyzer.awaits_callers = registry.rollouts().get(*id).is_some_and(|rollout| {
+                rollout
+                    .canaries
+                    .iter()
+                    .any(|canary| services.contains(&canary.service))
+            });
         }
     }
 
@@ -218,8 +219,10 @@ impl Controller {
                     let change = RecentChange::newest(registry, &cause.service, since, now);
                     Some(Dependency { cause, change })
                 });
-                let likeliest = dependencies.max_by_key(|dependency| dependency.change.is_some());
-                analyzer.set_dependency(likeliest);
+                // A dependency that changed recently is the likeliest cause.
+                let likeliest_cause =
+                    dependencies.max_by_key(|dependency| dependency.change.is_some());
+                analyzer.set_dependency(likeliest_cause);
                 analyzer.record(registry, rollout, &period.services, now);
             }
 
@@ -229,11 +232,10 @@ impl Controller {
             }
 
             tracked.unsaved_intervals += 1;
-            let needs_checkpoint = rollout.is_under_analysis() && analyzer.needs_checkpoint();
-            if should_propose_now(rollout, next_move, &finding)
-                || needs_checkpoint
-                || tracked.unsaved_intervals >= MINUTE
-            {
+            let has_unsaved_changes = rollout.is_under_analysis() && analyzer.needs_checkpoint();
+            let is_checkpoint_due =
+                has_unsaved_changes || tracked.unsaved_intervals >= INTERVALS_PER_MINUTE;
+            if should_propose_now(rollout, next_move, &finding) || is_checkpoint_due {
                 tracked.unsaved_intervals = 0;
                 decisions.push(Decision::Move(MoveRollout {
                     term: self.term,
@@ -341,7 +343,7 @@ fn plan_teardowns(
     decisions: &mut Vec<Decision>,
 ) -> (Move, Finding) {
     let decisions_before = decisions.len();
-    let mut skipped = Vec::new();
+    let mut skipped_controls = Vec::new();
     for canary in &rollout.canaries {
         let Some(service) = registry.service(&canary.service) else {
             continue;
@@ -355,7 +357,7 @@ fn plan_teardowns(
             .filter_map(|name| service.group(name));
         for group in controls.filter(|group| !group.retiring && group.created < rollout.id) {
             if service.may_run_new_build(group) {
-                skipped.push(format!("{} {}", canary.service, group.name));
+                skipped_controls.push(format!("{} {}", canary.service, group.name));
             } else {
                 decisions.push(Decision::TearDown {
                     id: rollout.id,
@@ -369,12 +371,12 @@ fn plan_teardowns(
     if decisions.len() > decisions_before {
         return (Move::Stay, Finding::default());
     }
-    if skipped.is_empty() {
+    if skipped_controls.is_empty() {
         return (Move::EndTeardown, Finding::default());
     }
     let warning = format!(
         "Teardown SKIPPED {}: an instance started after the switch and may be running a new build",
-        skipped.join(", ")
+        skipped_controls.join(", ")
     );
     (Move::EndTeardown, Finding::new(Cause::None, warning))
 }

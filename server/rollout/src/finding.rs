@@ -78,10 +78,12 @@ pub enum Errors {
         instance_rate: f64,
         peer_rate: f64,
     },
-    /// The most common errors, as `(status, method)` pairs.
-    MostFrequent(Vec<(String, String)>),
+    /// The most common errors in this step.
+    MostFrequent(Vec<MethodError>),
     WithEarlierSteps(Tally),
+    /// The number of requests that couldn't reach any canary instance.
     Unreachable(u64),
+    /// The identity of the caller that reported the most faults.
     TopCaller(String),
     /// The rate during the bake is too high to pass, but there isn't enough evidence to roll back.
     Elevated {
@@ -101,9 +103,18 @@ pub enum Errors {
     WithinThresholdWithout(Segment),
     WithinNoise,
     OutlierExcluded(Segment),
+    /// The number of cold-start errors left out of the analysis.
     ColdStartsExcluded(u64),
 }
 
+/// An error status, and the method that returned it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct MethodError {
+    pub status: String,
+    pub method: String,
+}
+
+/// The canary's faults, and the rates that they were compared with.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rates {
     pub canary: Tally,
@@ -148,7 +159,7 @@ pub enum Caveat {
     SlowInstance {
         instance: InstanceId,
         instance_ms: f64,
-        others_ms: f64,
+        peer_ms: f64,
     },
     OnlySlowestInstance,
     Estimated,
@@ -199,7 +210,7 @@ pub enum Service {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Control {
     Unsuccessful(Sides<f64>),
-    Slow { ms: Sides<f64> },
+    Slow { latency_ms: Sides<f64> },
     MissingFeature { method: String, feature: String },
     HarmfulStepBack { before: f64, after: f64 },
 }
@@ -253,11 +264,13 @@ pub enum NoData {
     NoCpuSeries,
     NoOutgoingSeries,
     NoGaugeSeries,
+    /// The canary's traffic per instance, as a multiple of the control's.
     UnequalLoad(f64),
     StillCompiling,
     Query(String, QueryError),
 }
 
+/// Why instance metrics show no traffic.
 #[derive(Clone, Debug, PartialEq)]
 pub enum MetricsGap {
     NotConfigured,
@@ -266,17 +279,20 @@ pub enum MetricsGap {
     NoRequestSeries,
 }
 
+/// Why an instance's metrics can't be used.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ScrapeFailure {
     CountersReset(InstanceId),
     Unreadable(InstanceId, String),
 }
 
+/// Why a `--query` can't be evaluated.
 #[derive(Clone, Debug, PartialEq)]
 pub enum QueryError {
     Undefined,
     Failed(String),
     Empty(GroupName),
+    /// The number of windows that have data so far.
     TooFewWindows(usize),
     CannotFall,
 }

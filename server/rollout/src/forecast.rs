@@ -19,6 +19,9 @@ const RATE_MINUTES: usize = 5;
 /// instance's load. The extra load alone could make the canary slower.
 const LOAD_RATIO_MAX: f64 = 1.25;
 
+/// The largest share at which a bake still compares the canary with the control.
+const COMPARABLE_PERCENT_MAX: f64 = 50.0;
+
 /// What to expect from a bake, as human-readable messages without final periods.
 #[derive(Debug, Default)]
 pub struct Forecast {
@@ -29,11 +32,12 @@ pub struct Forecast {
 }
 
 /// The expected traffic during a bake.
-struct Traffic {
+struct BakeTraffic {
     /// Requests per second to the whole service.
     rate: f64,
     /// The canary's share, from 0 to 1.
     share: f64,
+    /// The bake's planned duration.
     seconds: f64,
 }
 
@@ -51,7 +55,7 @@ impl Forecast {
         }
 
         let step = Step::new(&bake.plan, bake.step.unwrap_or_default());
-        let traffic = Traffic {
+        let traffic = BakeTraffic {
             rate: request_rate(history, canary, now),
             share: step.fraction(),
             seconds: bake.plan.bake_seconds.into(),
@@ -75,7 +79,7 @@ impl Forecast {
     }
 }
 
-impl Traffic {
+impl BakeTraffic {
     fn summarize(&self, canary: &Canary, step: &Step) -> String {
         let Canary { service, group, .. } = canary;
         if self.rate == 0.0 {
@@ -88,37 +92,38 @@ impl Traffic {
 
         let canary_rate = self.rate * self.share;
         let requests = canary_rate * self.seconds;
-        let expected = format!(
+        let estimate = format!(
             "at {:.1} req/s, {group} will receive about {requests:.0} requests",
             self.rate
         );
         if requests < low_traffic::REQUESTS_MIN {
             return format!(
-                "{expected}. A verdict requires {}, which will take about {}",
+                "{estimate}. A verdict requires {}, which will take about {}",
                 low_traffic::REQUESTS_MIN,
                 format_minutes(low_traffic::REQUESTS_MIN / canary_rate)
             );
         }
         if step.relies_on_baseline {
             return format!(
-                "{expected}. Above 50%, a bake only detects large regressions: by default, 2x \
+                "{estimate}. Above 50%, a bake only detects large regressions: by default, 2x \
                  the baseline error rate or 3x the baseline latency"
             );
         }
         if requests >= low_traffic::FULL_ANALYSIS_REQUESTS {
-            return format!("{expected}, which is enough for a full comparison");
+            return format!("{estimate}, which is enough for a full comparison");
         }
 
         // By the rule of three, n error-free requests only show that the error rate is below 3/n.
         let mut summary = format!(
-            "{expected}, so an error rate of {:.1}% could go undetected. For a full comparison, \
+            "{estimate}, so an error rate of {:.1}% could go undetected. For a full comparison, \
              use --for {}",
             100.0 * 3.0 / requests,
             format_minutes(low_traffic::FULL_ANALYSIS_REQUESTS / canary_rate)
         );
-        let percent = (100.0 * self.share * low_traffic::FULL_ANALYSIS_REQUESTS / requests).ceil();
-        if percent <= 50.0 {
-            summary += &format!(" or a share of {percent}%");
+        let required_percent =
+            (100.0 * self.share * low_traffic::FULL_ANALYSIS_REQUESTS / requests).ceil();
+        if required_percent <= COMPARABLE_PERCENT_MAX {
+            summary += &format!(" or a share of {required_percent}%");
         }
         summary
     }
@@ -134,7 +139,7 @@ fn request_rate(history: &History, canary: &Canary, now: Timestamp) -> f64 {
 }
 
 /// Warns about a missing baseline, unless this bake will record one from the control's traffic.
-fn missing_baseline_warning(bake: &Rollout, step: &Step, traffic: &Traffic) -> Option<String> {
+fn missing_baseline_warning(bake: &Rollout, step: &Step, traffic: &BakeTraffic) -> Option<String> {
     if step.relies_on_baseline {
         let consequence = match bake.plan.if_no_data {
             IfNoData::Hold => "will be held",
@@ -151,16 +156,17 @@ fn missing_baseline_warning(bake: &Rollout, step: &Step, traffic: &Traffic) -> O
         ));
     }
 
-    let shortest = step::interval(&bake.plan) * SETTLING;
-    let needed = shortest
+    let settling_time = step::interval(&bake.plan) * SETTLING;
+    let required_seconds = settling_time
         .as_secs_f64()
         .max(health::REQUESTS_MIN / control_rate);
-    (needed > traffic.seconds).then(|| {
-        format!(
-            "{problem}. To record one, use --for {}",
-            format_minutes(needed)
-        )
-    })
+    if required_seconds <= traffic.seconds {
+        return None;
+    }
+    Some(format!(
+        "{problem}. To record one, use --for {}",
+        format_minutes(required_seconds)
+    ))
 }
 
 fn uneven_load_warning(service: &Service, canary: &Canary, share: f64) -> Option<String> {

@@ -31,7 +31,7 @@ use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally};
-use crate::step::{MINUTE, Phase, SETTLING, interval_seconds};
+use crate::step::{INTERVALS_PER_MINUTE, Phase, SETTLING, interval_seconds};
 
 /// Threshold for the service-wide error rate, relative to the baseline.
 const SERVICE_ERROR_THRESHOLD: Threshold = Threshold::new(2.0, 0.01);
@@ -40,18 +40,19 @@ const SERVICE_ERROR_THRESHOLD: Threshold = Threshold::new(2.0, 0.01);
 ///
 /// A service is degraded if it exceeds a threshold in every quarter of the last minute, or in each
 /// of the last three minutes.
-const QUARTER: u32 = MINUTE / 4;
+const INTERVALS_PER_QUARTER: u32 = INTERVALS_PER_MINUTE / 4;
 
 /// A release's last minute is only evaluated if the release had traffic in at least this many of
 /// the minute's four quarters.
-const QUARTERS_MIN: usize = 3;
+const ACTIVE_QUARTERS_MIN: usize = 3;
 
 /// How far back the analysis looks when the canary has all traffic.
-const WINDOW: u32 = 30 * MINUTE;
+const WINDOW_INTERVALS: u32 = 30 * INTERVALS_PER_MINUTE;
 
+/// Compares one service with its baseline, and its control with its canary.
 #[derive(Debug)]
 pub(crate) struct Health {
-    pub(crate) state: State,
+    pub(crate) state: HealthCheckpoint,
     settings: HealthSettings,
     outliers: Sides<Outliers>,
     window: Window<Period>,
@@ -67,7 +68,7 @@ pub(crate) struct HealthSettings {
 
 /// The checkpointed part of [`Health`].
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct State {
+pub(crate) struct HealthCheckpoint {
     #[prost(message, required, tag = "1")]
     baseline: Baseline,
     #[prost(message, required, tag = "2")]
@@ -75,10 +76,10 @@ pub(crate) struct State {
     /// The control's fault rate as of the last time the control was worse than the canary. Excludes
     /// routine client errors and redirects.
     #[prost(double, tag = "4")]
-    control_faults: f64,
+    control_fault_rate: f64,
     /// Set while the control has more unsuccessful requests than the canary.
     #[prost(message, optional, tag = "10")]
-    control_problem: Option<control::Unsuccessful>,
+    control_problem: Option<control::UnsuccessfulRates>,
     /// Recent unsuccessful requests across both releases.
     #[prost(message, required, tag = "6")]
     recent_unsuccessful: Tally,
@@ -97,38 +98,38 @@ pub(crate) struct State {
 /// One interval's traffic, both service-wide and per release.
 #[derive(Debug)]
 struct Period {
-    all: Values,
-    sides: Sides<Values>,
+    service: ErrorsAndLatency,
+    sides: Sides<ErrorsAndLatency>,
     failed: Sides<Breakdown>,
     unsuccessful: Sides<Breakdown>,
 }
 
 /// The values that are compared with the baseline.
 #[derive(Clone, Copy, Debug, Default)]
-struct Values {
+struct ErrorsAndLatency {
     failures: Tally,
     latency: Tally,
 }
 
 impl Health {
-    /// Restores checkpointed state, or computes a baseline from the minutes `before` the rollout.
+    /// Restores checkpointed state, or computes a baseline from the per-minute `history`.
     pub(crate) fn new(
-        stored: Option<State>,
-        before: &[Summary],
+        stored: Option<HealthCheckpoint>,
+        history: &[Summary],
         plan: &Plan,
         settings: HealthSettings,
     ) -> Self {
         let seconds = interval_seconds(plan);
-        let mut state = stored.unwrap_or_else(|| State {
-            baseline: Baseline::from_history(before, seconds, SERVICE_ERROR_THRESHOLD),
-            ..State::default()
+        let mut state = stored.unwrap_or_else(|| HealthCheckpoint {
+            baseline: Baseline::from_history(history, seconds, SERVICE_ERROR_THRESHOLD),
+            ..HealthCheckpoint::default()
         });
 
         // A rollout learns the normal success rate from its first requests. When a bake starts, the
         // canary may already be causing harm, so take the rate from the traffic history instead. If
         // an earlier bake measured the rate with the same interval length, keep that measurement.
         if plan.is_bake && state.interval_seconds != seconds {
-            state.successes = Successes::from_history(before, seconds);
+            state.successes = Successes::from_history(history, seconds);
         }
         state.interval_seconds = seconds;
 
@@ -136,7 +137,7 @@ impl Health {
             state,
             settings,
             outliers: Sides::default(),
-            window: Window::new(WINDOW),
+            window: Window::new(WINDOW_INTERVALS),
         }
     }
 
@@ -161,63 +162,65 @@ impl Health {
         }
 
         // Exclude overload statuses, since a single end user can trigger any number of 429s.
-        let faults = |side, fault, settings: &Settings| {
+        let count_faults = |side, fault, settings: &Settings| {
             let is_excluded =
                 |method: &str, row: &Row| settings.ignores(method) || row.status.is_overload();
-            interval.sides[side].faults(fault, context.ready[side].len() > 1, is_excluded)
+            let by_instance = context.ready[side].len() > 1;
+            interval.sides[side].faults(fault, by_instance, is_excluded)
         };
-        let failed = Sides::from_fn(|side| faults(side, Fault::Failure, &self.settings.failures));
+        let failed =
+            Sides::from_fn(|side| count_faults(side, Fault::Failure, &self.settings.failures));
 
-        let failures = Sides::from_fn(|side| {
-            let sample = &interval.sides[side];
+        let service_failures = Sides::from_fn(|side| {
+            let traffic = &interval.sides[side];
             let outliers = &mut self.outliers[side];
             let failures = &failed[side];
             outliers.record(
                 failures,
-                sample.unattributed_requests(),
+                traffic.unattributed_requests(),
                 &context.ready[side],
             );
             // Requests that couldn't reach one release went to the other, so they aren't
             // service-wide errors.
-            let unreachable = Tally::new(1.0, 1.0) * sample.load.unreachable as f64;
+            let unreachable = Tally::new(1.0, 1.0) * traffic.load.unreachable as f64;
             failures.all - outliers.outlier_tally(failures) - unreachable
         });
         let unsuccessful = Sides::from_fn(|side| {
             // Add the change in in-flight requests, so that requests count when they start. Errors
             // are reported immediately, but successful streams are only reported on completion,
             // which would skew the rate after a shift.
-            let mut faults = faults(side, Fault::Unsuccessful, &self.settings.successes);
-            let opened = interval.sides[side].opened.round();
-            faults.all.requests = (faults.all.requests + opened).max(faults.all.total);
+            let mut faults = count_faults(side, Fault::Unsuccessful, &self.settings.successes);
+            let in_flight_change = interval.sides[side].in_flight_change.round();
+            faults.all.requests = (faults.all.requests + in_flight_change).max(faults.all.total);
             faults
         });
 
         if self.is_baseline_period(context) {
             let control = &interval.sides.control;
             self.state.baseline.add_initial_requests(
-                context.clock.added,
-                failures.control,
+                context.clock.added_intervals,
+                service_failures.control,
                 unsuccessful.control.all,
                 &control.table,
             );
         }
 
         let baseline = &self.state.baseline;
-        let sides = Sides::from_fn(|side| Values {
-            failures: failures[side],
+        let sides = Sides::from_fn(|side| ErrorsAndLatency {
+            failures: service_failures[side],
             latency: baseline.weighted_latency(&interval.sides[side].table, &self.settings.latency),
         });
 
-        let mut all = Values::sum([sides.canary, sides.control].into_iter());
-        all.failures += Tally::new(1.0, 1.0) * interval.no_instance as f64;
-        all.failures.total +=
+        let mut service = ErrorsAndLatency::sum([sides.canary, sides.control].into_iter());
+        service.failures += Tally::new(1.0, 1.0) * interval.unroutable_requests as f64;
+        service.failures.total +=
             self.state
                 .successes
                 .record(context, interval, &self.settings.successes);
-        self.state.step_failures += all.failures;
+        self.state.step_failures += service.failures;
 
         let mut period = Period {
-            all,
+            service,
             sides,
             failed,
             unsuccessful,
@@ -225,7 +228,7 @@ impl Health {
         if context.step.share == WHOLE {
             // At 100%, the control is only finishing its slowest requests from before the switch,
             // which aren't representative.
-            period.sides.control = Values::default();
+            period.sides.control = ErrorsAndLatency::default();
             period.failed.control = Breakdown::default();
             period.unsuccessful.control = Breakdown::default();
         }
@@ -238,7 +241,8 @@ impl Health {
     fn update_state(&mut self, context: &Context<'_>) {
         // An outage that just started barely affects the one-minute average. Use the last
         // quarter-minute instead if its rate is higher.
-        let [minute, quarter] = [MINUTE, QUARTER].map(|count| self.sum_unsuccessful(count));
+        let minute = self.sum_unsuccessful(INTERVALS_PER_MINUTE);
+        let quarter = self.sum_unsuccessful(INTERVALS_PER_QUARTER);
         self.state.recent_unsuccessful = if quarter.mean() > minute.mean() {
             quarter
         } else {
@@ -247,16 +251,16 @@ impl Health {
 
         if self.window.last(SETTLING).len() == SETTLING as usize {
             self.state.before_step_back = None;
-            let minutes = self.sum_last(SETTLING).failures;
-            let has_all_requests = context.step.phase == Phase::FullTraffic;
+            let recent_failures = self.sum_last(SETTLING).failures;
             let baseline = &mut self.state.baseline;
-            if baseline.discard_outage(minutes, SERVICE_ERROR_THRESHOLD, has_all_requests) {
-                self.state.step_failures = minutes;
+            if baseline.discard_outage(recent_failures, SERVICE_ERROR_THRESHOLD, context.step.phase)
+            {
+                self.state.step_failures = recent_failures;
             }
         }
 
         if !context.is_after_step_back() {
-            self.compare_control(context);
+            self.update_control_problem(context);
         }
     }
 
@@ -288,7 +292,7 @@ impl Health {
 
     /// Keeps a bake from passing while any value exceeds its threshold, even if not significantly.
     fn assess_bake(&self, context: &Context<'_>) -> Option<Assessment> {
-        let mut values = self.sum_last(MINUTE);
+        let mut values = self.sum_last(INTERVALS_PER_MINUTE);
         if context.step.relies_on_baseline {
             // This bake isn't compared with a control, so no other check covers errors over the
             // whole bake. Use the whole bake's error rate if it's higher than the last minute's.
@@ -316,31 +320,31 @@ impl Health {
 
     /// Looks for a significant difference from the baseline.
     fn assess_recent(&self, context: &Context<'_>) -> Assessment {
-        if self.state.baseline.error_rate.is_none() {
+        if !self.has_baseline() {
             return self.assess_without_baseline(context);
         }
         if context.rollout.is_service_hold_overridden {
             return Assessment::new(Classification::Skipped, Service::Overruled);
         }
 
-        let worse = self
-            .find_sustained_excess(context, MINUTE, QUARTER)
-            .or_else(|| self.find_sustained_excess(context, SETTLING, MINUTE))
+        let sustained_excess = self
+            .find_sustained_excess(context, INTERVALS_PER_MINUTE, INTERVALS_PER_QUARTER)
+            .or_else(|| self.find_sustained_excess(context, SETTLING, INTERVALS_PER_MINUTE))
             .or_else(|| self.find_excess_at_full_traffic(context));
         let recent_excess = || {
-            self.find_excess(context, QUARTER, QUARTER)
-                .or_else(|| self.find_excess(context, MINUTE, MINUTE))
+            self.find_excess(context, INTERVALS_PER_QUARTER, INTERVALS_PER_QUARTER)
+                .or_else(|| self.find_excess(context, INTERVALS_PER_MINUTE, INTERVALS_PER_MINUTE))
         };
 
-        let assessment = if let Some(worse) = worse {
-            Assessment::new(Classification::ServiceWorse, worse)
+        let assessment = if let Some(sustained_excess) = sustained_excess {
+            Assessment::new(Classification::ServiceWorse, sustained_excess)
         } else if let Some(excess) = recent_excess() {
             Assessment::new(Classification::ServiceUnstable, excess)
         } else {
             Assessment::default()
         };
         Assessment {
-            metrics: self.compare_with_baseline(self.sum_last(MINUTE)),
+            metrics: self.compare_with_baseline(self.sum_last(INTERVALS_PER_MINUTE)),
             ..assessment
         }
     }
@@ -362,23 +366,19 @@ impl Health {
     pub(crate) fn only_degraded_side(&self, context: &Context<'_>) -> Option<Side> {
         // The first minute after a step back includes requests sent at the old weights. Wait two
         // minutes, so that the one-minute window no longer contains them.
-        let is_comparable =
-            context.rollout.stepped_back_from.is_none() || context.elapsed >= 2 * MINUTE;
+        let is_comparable = context.rollout.stepped_back_from.is_none()
+            || context.elapsed_intervals >= 2 * INTERVALS_PER_MINUTE;
         if !is_comparable {
             return None;
         }
 
         let minute = self.last_minute()?;
-        let exceeds_threshold = |values| {
-            self.compare_with_baseline(values)
-                .iter()
-                .any(|metric| metric.exceeds_threshold)
-        };
+        let exceeds_threshold = |values| self.exceeds_baseline_threshold(values);
         let side = Side::BOTH.into_iter().find(|side| {
-            let other = minute[side.other()];
+            let other_release = minute[side.other()];
             exceeds_threshold(minute[*side])
-                && other.failures.requests > 0.0
-                && !exceeds_threshold(other)
+                && other_release.failures.requests > 0.0
+                && !exceeds_threshold(other_release)
         })?;
         self.persists_for_a_minute(side, exceeds_threshold)
             .then_some(side)
@@ -388,11 +388,10 @@ impl Health {
     /// didn't. The excess doesn't have to be statistically significant.
     pub(crate) fn is_canary_unaffected(&self) -> bool {
         let exceeds_threshold = |side: Side| {
-            [MINUTE, SETTLING].into_iter().any(|count| {
-                let values = Values::sum(self.window.last(count).map(|period| period.sides[side]));
-                self.compare_with_baseline(values)
-                    .iter()
-                    .any(|metric| metric.exceeds_threshold)
+            [INTERVALS_PER_MINUTE, SETTLING].into_iter().any(|count| {
+                let values =
+                    ErrorsAndLatency::sum(self.window.last(count).map(|period| period.sides[side]));
+                self.exceeds_baseline_threshold(values)
             })
         };
         exceeds_threshold(Side::Control) && !exceeds_threshold(Side::Canary)
@@ -410,24 +409,25 @@ impl Health {
         let is_mostly_failing = |failures: Tally| failures.total > failures.requests / 2.0;
         let is_outage = failures.total >= FAILURES_MIN as f64
             && is_mostly_failing(failures)
-            && context.elapsed >= MINUTE
-            && is_mostly_failing(self.sum_last(MINUTE).failures);
+            && context.elapsed_intervals >= INTERVALS_PER_MINUTE
+            && is_mostly_failing(self.sum_last(INTERVALS_PER_MINUTE).failures);
         is_outage.then_some(Service::Outage {
             share: context.step.share,
             failures,
         })
     }
 
-    /// Checks the whole window, in thirds, once the canary has all traffic.
+    /// Finds a metric that exceeds its threshold in each third of the window, while the canary has
+    /// all traffic.
     ///
-    /// The `error-rate` signal no longer runs at 100%, so this lets a low-traffic service's errors
-    /// still add up to a finding.
+    /// A low-traffic service needs this long window for its errors to become significant. Below
+    /// 100%, the `error-rate` signal accumulates them instead.
     fn find_excess_at_full_traffic(&self, context: &Context<'_>) -> Option<Service> {
-        let third = self.window.iter().len() as u32 / 3;
-        if context.step.phase != Phase::FullTraffic || third <= MINUTE {
+        let chunk_length = self.window.iter().len() as u32 / 3;
+        if context.step.phase != Phase::FullTraffic || chunk_length <= INTERVALS_PER_MINUTE {
             return None;
         }
-        self.find_excess(context, 3 * third, third)
+        self.find_excess(context, 3 * chunk_length, chunk_length)
     }
 
     /// Like [`Self::find_excess`], but returns `None` until the window holds `count` intervals.
@@ -446,48 +446,60 @@ impl Health {
     /// Finds a metric that exceeds its threshold over the last `count` intervals, both overall and
     /// in every chunk of `chunk_length` intervals.
     fn find_excess(&self, context: &Context<'_>, count: u32, chunk_length: u32) -> Option<Service> {
-        let periods: Vec<_> = self.window.last(count).map(|period| period.all).collect();
+        let periods: Vec<_> = self
+            .window
+            .last(count)
+            .map(|period| period.service)
+            .collect();
         let chunks: Vec<_> = periods
             .chunks(chunk_length as usize)
-            .map(|chunk| self.compare_with_baseline(Values::sum(chunk.iter().copied())))
+            .map(|chunk| self.compare_with_baseline(ErrorsAndLatency::sum(chunk.iter().copied())))
             .collect();
 
-        let all = self.sum_last(count);
-        let (_, metric) = self
-            .compare_with_baseline(all)
-            .into_iter()
-            .enumerate()
-            .find(|(index, metric)| {
-                let is_significant = metric.unit() != MetricUnit::Ratio
-                    || significantly_exceeds(
-                        all.failures.total,
-                        metric.threshold() * all.failures.requests,
-                    );
-                metric.exceeds_threshold
-                    && is_significant
-                    && chunks.iter().all(|chunk| chunk[*index].exceeds_threshold)
-            })?;
+        let totals = self.sum_last(count);
+        for (index, metric) in self.compare_with_baseline(totals).into_iter().enumerate() {
+            // Only the error rate has a significance test.
+            let is_significant = metric.unit() != MetricUnit::Ratio
+                || significantly_exceeds(
+                    totals.failures.total,
+                    metric.threshold() * totals.failures.requests,
+                );
+            // Every comparison returns the same metrics in the same order.
+            let is_sustained = chunks.iter().all(|chunk| chunk[index].exceeds_threshold);
 
-        Some(Service::WorseThanBaseline {
-            share: context.step.share,
-            metric,
-        })
+            if metric.exceeds_threshold && is_significant && is_sustained {
+                return Some(Service::WorseThanBaseline {
+                    share: context.step.share,
+                    metric,
+                });
+            }
+        }
+        None
+    }
+
+    fn exceeds_baseline_threshold(&self, values: ErrorsAndLatency) -> bool {
+        self.compare_with_baseline(values)
+            .iter()
+            .any(|metric| metric.exceeds_threshold)
     }
 
     /// Compares `values` with the baseline. In the returned metrics, the `control` field holds the
     /// baseline value.
-    fn compare_with_baseline(&self, values: Values) -> Vec<Metric> {
+    fn compare_with_baseline(&self, values: ErrorsAndLatency) -> Vec<Metric> {
         let baseline = &self.state.baseline;
-        let compare =
-            |name: &str, unit, now: Tally, baseline: Option<f64>, threshold: Option<Threshold>| {
-                let highest = threshold?.above(baseline?);
-                Some(metric(
-                    name,
-                    unit,
-                    Sides::new(now.mean(), baseline),
-                    Some(highest),
-                ))
-            };
+        let compare = |name: &str,
+                       unit,
+                       tally: Tally,
+                       baseline: Option<f64>,
+                       threshold: Option<Threshold>| {
+            let limit = threshold?.above(baseline?);
+            Some(metric(
+                name,
+                unit,
+                Sides::new(tally.mean(), baseline),
+                Some(limit),
+            ))
+        };
 
         let failures = compare(
             "error rate",
@@ -500,7 +512,7 @@ impl Health {
             "mean latency",
             MetricUnit::Milliseconds,
             values.latency,
-            baseline.latency,
+            baseline.latency_ms,
             self.latency_threshold(),
         );
         failures.into_iter().chain(latency).collect()
@@ -524,34 +536,45 @@ impl Health {
             .sum()
     }
 
-    fn sum_last(&self, count: u32) -> Values {
-        Values::sum(self.window.last(count).map(|period| period.all))
+    fn sum_last(&self, count: u32) -> ErrorsAndLatency {
+        ErrorsAndLatency::sum(self.window.last(count).map(|period| period.service))
     }
 
     /// Returns whether a release had a problem throughout the last minute. Requiring a full minute
     /// filters out brief stalls and slow requests left over from an earlier step.
-    fn persists_for_a_minute(&self, side: Side, has_problem: impl Fn(Values) -> bool) -> bool {
-        let quarters = (0..MINUTE).step_by(QUARTER as usize).map(move |start| {
-            let periods = self.window.last(start + QUARTER).skip(start as usize);
-            Values::sum(periods.map(|period| period.sides[side]))
-        });
-        let mut active = quarters.filter(|quarter| quarter.failures.requests > 0.0);
-        active.clone().count() >= QUARTERS_MIN && active.all(has_problem)
+    fn persists_for_a_minute(
+        &self,
+        side: Side,
+        has_problem: impl Fn(ErrorsAndLatency) -> bool,
+    ) -> bool {
+        let quarters = (0..INTERVALS_PER_MINUTE)
+            .step_by(INTERVALS_PER_QUARTER as usize)
+            .map(move |start| {
+                let periods = self
+                    .window
+                    .last(start + INTERVALS_PER_QUARTER)
+                    .skip(start as usize);
+                ErrorsAndLatency::sum(periods.map(|period| period.sides[side]))
+            });
+        let mut active_quarters = quarters.filter(|quarter| quarter.failures.requests > 0.0);
+        active_quarters.clone().count() >= ACTIVE_QUARTERS_MIN && active_quarters.all(has_problem)
     }
 
     /// Returns each release's values for the last minute, or `None` in the step's first minute.
-    fn last_minute(&self) -> Option<Sides<Values>> {
-        let minute = self.window.last(MINUTE);
-        let sum = |side| Values::sum(minute.clone().map(|period| period.sides[side]));
-        (minute.len() == MINUTE as usize).then(|| Sides::from_fn(sum))
+    fn last_minute(&self) -> Option<Sides<ErrorsAndLatency>> {
+        let minute = self.window.last(INTERVALS_PER_MINUTE);
+        let sum = |side| ErrorsAndLatency::sum(minute.clone().map(|period| period.sides[side]));
+        (minute.len() == INTERVALS_PER_MINUTE as usize).then(|| Sides::from_fn(sum))
     }
 }
 
-impl Values {
-    fn sum(chunks: impl Iterator<Item = Values>) -> Values {
-        chunks.fold(Values::default(), |sum, values| Values {
-            failures: sum.failures + values.failures,
-            latency: sum.latency + values.latency,
+impl ErrorsAndLatency {
+    fn sum(parts: impl Iterator<Item = ErrorsAndLatency>) -> ErrorsAndLatency {
+        parts.fold(ErrorsAndLatency::default(), |sum, values| {
+            ErrorsAndLatency {
+                failures: sum.failures + values.failures,
+                latency: sum.latency + values.latency,
+            }
         })
     }
 }

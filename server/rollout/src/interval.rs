@@ -26,9 +26,9 @@ const COVERAGE_MIN: f64 = 0.001;
 /// One service's traffic during an interval.
 #[derive(Debug, Default)]
 pub(crate) struct Interval {
-    pub(crate) sides: Sides<Sample>,
+    pub(crate) sides: Sides<ReleaseTraffic>,
     /// Requests for which no group had an available instance.
-    pub(crate) no_instance: u64,
+    pub(crate) unroutable_requests: u64,
     pub(crate) origin: Origin,
     /// Query results that arrived during the interval.
     pub(crate) query_results: Vec<QueryResult>,
@@ -41,20 +41,23 @@ pub(crate) struct Interval {
 /// The source of an interval's request counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, PartialOrd)]
 pub(crate) enum Origin {
+    /// Callers' load reports.
     #[default]
     Callers,
     /// Callers such as gRPC clients report the totals, and instance metrics supply the per-method
     /// breakdown.
     Both,
+    /// Scraped instance metrics.
     Instances,
 }
 
 /// One release's traffic during an interval.
 #[derive(Debug, Default)]
-pub(crate) struct Sample {
+pub(crate) struct ReleaseTraffic {
     pub(crate) load: Load,
     /// Breakdown by method and status, which only some callers report.
     pub(crate) table: Table,
+    /// The responses that callers sampled.
     pub(crate) samples: Samples,
     /// Traffic per instance. Some callers omit successful requests.
     pub(crate) instances: BTreeMap<InstanceId, Load>,
@@ -69,7 +72,7 @@ pub(crate) struct Sample {
     /// Adding this to the completed requests gives the number of requests started. Completions
     /// alone would reflect the old weights for minutes after a shift if the service has long
     /// streams.
-    pub(crate) opened: f64,
+    pub(crate) in_flight_change: f64,
 }
 
 /// Returns the canary group and the control groups.
@@ -101,9 +104,9 @@ fn outgoing_requests(
 impl Interval {
     pub(crate) fn new(service: &ServiceLoad, canary: &Canary) -> Self {
         Self {
-            sides: groups(canary).map(|groups| Sample::new(service, groups)),
+            sides: groups(canary).map(|groups| ReleaseTraffic::new(service, groups)),
             outgoing: groups(canary).map(|groups| outgoing_requests(service, groups)),
-            no_instance: service.groups.get(&None).map_or(0, |load| load.requests),
+            unroutable_requests: service.groups.get(&None).map_or(0, |load| load.requests),
             ..Self::default()
         }
     }
@@ -111,11 +114,11 @@ impl Interval {
     /// Replaces caller-reported counts with scraped ones.
     ///
     /// Data that only callers can provide, such as response samples, is kept.
-    pub(crate) fn use_served(&mut self, origin: Origin, mut served: Sides<Sample>) {
+    pub(crate) fn use_served(&mut self, origin: Origin, mut scraped: Sides<ReleaseTraffic>) {
         self.origin = origin;
         for side in Side::BOTH {
             let reported = &mut self.sides[side];
-            let mut served = std::mem::take(&mut served[side]);
+            let mut served = std::mem::take(&mut scraped[side]);
 
             if origin == Origin::Instances {
                 served.load.unreachable = reported.load.unreachable;
@@ -134,7 +137,7 @@ impl Interval {
     /// Returns the scraped traffic per group, extrapolated to instances that weren't scraped.
     ///
     /// The control is omitted if it spans several groups, whose traffic can't be separated.
-    pub(crate) fn scraped(&self, canary: &Canary) -> Vec<(ServiceName, GroupName, Load)> {
+    pub(crate) fn scraped_loads(&self, canary: &Canary) -> Vec<(ServiceName, GroupName, Load)> {
         if self.origin != Origin::Instances {
             return Vec::new();
         }
@@ -150,11 +153,13 @@ impl Interval {
     }
 
     pub(crate) fn requests(&self) -> u64 {
-        self.sides.canary.load.requests + self.sides.control.load.requests + self.no_instance
+        self.sides.canary.load.requests
+            + self.sides.control.load.requests
+            + self.unroutable_requests
     }
 }
 
-impl Sample {
+impl ReleaseTraffic {
     /// Adds the requests scraped from an instance.
     pub(crate) fn add_served(&mut self, instance: &InstanceId, requests: &Table) {
         // An exporter's "3xx" label covers both redirects and 304 responses, which are successes.
@@ -208,15 +213,15 @@ impl Sample {
 
         // Per-instance counts have no method breakdown, so it's unknown which instances served the
         // excluded requests. Reduce every instance's counts by the same proportion.
-        let kept_faults = faults.all.total / all.total.max(1.0);
-        let kept_requests = faults.all.requests / all.requests.max(1.0);
+        let fault_scale = faults.all.total / all.total.max(1.0);
+        let request_scale = faults.all.requests / all.requests.max(1.0);
         for (id, load) in &self.instances {
             let reported = Tally::from(fault.rate(load));
-            let kept = Tally::new(
-                reported.total * kept_faults,
-                reported.requests * kept_requests,
+            let scaled_tally = Tally::new(
+                reported.total * fault_scale,
+                reported.requests * request_scale,
             );
-            faults.segments.insert(instance_segment(id), kept);
+            faults.segments.insert(instance_segment(id), scaled_tally);
         }
         faults
     }
@@ -250,32 +255,32 @@ impl Sample {
 
     /// Sums the traffic to `groups`.
     fn new(service: &ServiceLoad, groups: &[GroupName]) -> Self {
-        let mut sample = Self {
+        let mut traffic = Self {
             coverage: 1.0,
             ..Self::default()
         };
         for group in groups {
             let key = Some(group.clone());
             let load = service.groups.get(&key).copied();
-            sample.load = sample.load.merge(load.unwrap_or_default());
+            traffic.load = traffic.load.merge(load.unwrap_or_default());
 
             let instances = service.instances.get(group).into_iter().flatten();
-            sample
+            traffic
                 .instances
                 .extend(instances.map(|(id, load)| (id.clone(), *load)));
 
             if let Some(table) = service.method_tables.get(&key) {
-                sample.table.merge(table);
+                traffic.table.merge(table);
             }
             if let Some(samples) = service.samples.get(&key) {
-                sample.samples.merge(samples);
+                traffic.samples.merge(samples);
             }
             for (name, loads) in &service.identities {
-                sample
+                traffic
                     .identities
                     .extend(loads.get(&key).map(|load| (name.clone(), *load)));
             }
         }
-        sample
+        traffic
     }
 }

@@ -19,7 +19,7 @@ use trimtab_registry::rollout::{Canary, Plan};
 use crate::finding::{Control, Finding, Service};
 use crate::sides::Sides;
 use crate::statistics::tally::{Segment, is_bucket_set};
-use crate::step::{MINUTE, describe_time};
+use crate::step::{INTERVALS_PER_MINUTE, describe_time};
 
 /// Maximum number of methods or response features listed in a message.
 const LISTED_MAX: usize = 3;
@@ -31,7 +31,7 @@ pub(crate) struct MessageFormatter<'a> {
     canary: &'a GroupName,
     control: String,
     /// The service and its canary, such as "catalog v42".
-    name: String,
+    full_name: String,
 }
 
 impl<'a> MessageFormatter<'a> {
@@ -41,7 +41,7 @@ impl<'a> MessageFormatter<'a> {
             service: &canary.service,
             canary: &canary.group,
             control: canary.control_names(),
-            name: format!("{} {}", canary.service, canary.group),
+            full_name: format!("{} {}", canary.service, canary.group),
         }
     }
 
@@ -50,7 +50,7 @@ impl<'a> MessageFormatter<'a> {
     }
 
     fn format_finding(&self, finding: &Finding) -> String {
-        let name = &self.name;
+        let full_name = &self.full_name;
         match finding {
             Finding::Errors(errors) => self.format_errors(errors),
             Finding::Mean(mean) => self.format_mean(mean),
@@ -77,16 +77,16 @@ impl<'a> MessageFormatter<'a> {
             } => {
                 let exit = format_last_exit(*exit_code);
                 if *has_instances {
-                    let minute = describe_time(self.plan, MINUTE);
-                    format!("{name} has had no ready instances for {minute}{exit}")
+                    let minute = describe_time(self.plan, INTERVALS_PER_MINUTE);
+                    format!("{full_name} has had no ready instances for {minute}{exit}")
                 } else {
-                    format!("{name} has no instances left{exit}")
+                    format!("{full_name} has no instances left{exit}")
                 }
             }
-            Finding::NoReadyInstance => format!("{name} has no ready instances"),
+            Finding::NoReadyInstance => format!("{full_name} has no ready instances"),
             Finding::BelowShare { served, expected } => format!(
-                "{name} served {}, but should have served about {expected:.0}. Check for hung or \
-                 uncounted requests, unreachable instances and callers with a stale route",
+                "{full_name} served {}, but should have served about {expected:.0}. Check for \
+                 hung or uncounted requests, unreachable instances and callers with a stale route",
                 pluralize(served.round(), "request"),
             ),
             Finding::NotSignificant => "more data is needed to rule out noise".into(),
@@ -119,9 +119,9 @@ impl<'a> MessageFormatter<'a> {
         } = self;
         match finding {
             Service::WorseThanBaseline { share, metric } => {
-                let [now, baseline, threshold] = format_values(metric);
+                let [value, baseline, threshold] = format_values(metric);
                 format!(
-                    "with {canary} at {}%, the overall {} of {service} was {now} (baseline: \
+                    "with {canary} at {}%, the overall {} of {service} was {value} (baseline: \
                      {baseline}, threshold: {threshold})",
                     rejection::percent(*share),
                     metric.name,
@@ -152,10 +152,10 @@ impl<'a> MessageFormatter<'a> {
                 percent(rates.control),
                 percent(rates.canary),
             ),
-            Control::Slow { ms } => format!(
+            Control::Slow { latency_ms } => format!(
                 "{service} {control} has a mean latency of {}, compared with {} for {canary}",
-                millis(ms.control),
-                millis(ms.canary),
+                millis(latency_ms.control),
+                millis(latency_ms.canary),
             ),
             Control::MissingFeature { method, feature } => format!(
                 "{service} {control} is missing {} in `{method}` responses, but {canary} isn't",
@@ -171,7 +171,7 @@ impl<'a> MessageFormatter<'a> {
     }
 
     fn format_restarts(&self, instances: &[InstanceId], restarts: Sides<usize>) -> String {
-        let instances = match instances {
+        let subject = match instances {
             [only] => format!("instance {only}"),
             several => format!("{} instances", several.len()),
         };
@@ -180,8 +180,8 @@ impl<'a> MessageFormatter<'a> {
             _ => format!("{count} times"),
         });
         format!(
-            "{instances} of {} exited without draining {}, compared with {} for {}",
-            self.name, times.canary, times.control, self.control
+            "{subject} of {} exited without draining {}, compared with {} for {}",
+            self.full_name, times.canary, times.control, self.control
         )
     }
 
@@ -210,8 +210,8 @@ fn join(sentences: impl IntoIterator<Item = String>) -> String {
 }
 
 /// Formats a list such as "a, b, c, and 2 more".
-fn truncated_list(all: &[String]) -> String {
-    match all.split_at(all.len().min(LISTED_MAX)) {
+fn truncated_list(items: &[String]) -> String {
+    match items.split_at(items.len().min(LISTED_MAX)) {
         (listed, []) => listed.join(", "),
         (listed, more) => format!("{}, and {} more", listed.join(", "), more.len()),
     }

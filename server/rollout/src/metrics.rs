@@ -27,16 +27,17 @@ use trimtab_registry::service::Service;
 
 use self::instance::InstanceScrapes;
 use self::release::ReleaseMetrics;
-use crate::interval::{Interval, Origin, Sample, groups};
+use crate::interval::{Interval, Origin, ReleaseTraffic, groups};
 use crate::sides::{Side, Sides};
-use crate::step::{MINUTE, Step};
+use crate::step::{INTERVALS_PER_MINUTE, Step};
 
-/// Minimum fraction of served requests that load reports must cover. Below this, instance metrics
-/// are used instead. The exception is when reports still average `REPORTED_REQUESTS_MIN` requests
-/// per interval, which is enough for a default bake.
+/// Fraction of served requests that load reports must cover to be used instead of instance metrics.
 ///
 /// Load reports are preferred because callers see errors that servers can't.
 const REPORTED_FRACTION_MIN: f64 = 0.25;
+
+/// Mean requests per interval at which load reports are used whatever fraction they cover. This is
+/// enough for a default bake.
 const REPORTED_REQUESTS_MIN: f64 = 10.0;
 
 /// Once this many instances are tracked, metrics are discarded for any instance that is no longer
@@ -49,7 +50,7 @@ const TRACKED_INSTANCES_MAX: usize = 4 * INSTANCES_MAX;
 pub struct ScrapeTarget {
     pub(crate) rollout: Revision,
     /// Index of the instance's service in the rollout.
-    pub(crate) service: usize,
+    pub(crate) service_index: usize,
     /// The instance to scrape.
     pub instance: Arc<Instance>,
     /// The plan's `--counter` selectors.
@@ -63,16 +64,16 @@ pub struct ScrapeTarget {
 pub(crate) struct Metrics {
     instances: BTreeMap<InstanceId, InstanceScrapes>,
     /// Number of ready instances in each release, whether or not they are scraped.
-    ready: Sides<usize>,
+    ready_instances: Sides<usize>,
     methods: Methods,
-    last_minute: Window<Sides<Traffic>>,
+    last_minute: Window<Sides<RequestCounts>>,
     /// Intervals elapsed in this step.
-    intervals: u32,
+    elapsed_intervals: u32,
 }
 
-/// One release's traffic over one or more intervals.
+/// One release's scraped and reported request counts, over one or more intervals.
 #[derive(Debug, Default)]
-struct Traffic {
+struct RequestCounts {
     /// Requests served by the scraped instances.
     served: Table,
     /// Time covered by the scrapes, summed over all instances.
@@ -89,17 +90,17 @@ impl Default for Metrics {
     fn default() -> Self {
         Self {
             instances: BTreeMap::new(),
-            ready: Sides::default(),
+            ready_instances: Sides::default(),
             methods: Methods::default(),
-            last_minute: Window::new(MINUTE),
-            intervals: 0,
+            last_minute: Window::new(INTERVALS_PER_MINUTE),
+            elapsed_intervals: 0,
         }
     }
 }
 
 impl Metrics {
     pub(crate) fn start_step(&mut self) {
-        self.intervals = 0;
+        self.elapsed_intervals = 0;
     }
 
     /// Returns whether any instance has a metrics endpoint.
@@ -112,16 +113,16 @@ impl Metrics {
         &mut self,
         service: &Service,
         rollout: &Rollout,
-        index: usize,
+        service_index: usize,
     ) -> Vec<ScrapeTarget> {
         let mut selected = Vec::new();
         for side in Side::BOTH {
-            let groups = groups(&rollout.canaries[index])[side];
+            let groups = groups(&rollout.canaries[service_index])[side];
             let is_ready = |instance: &&Arc<Instance>| {
                 instance.status() == Status::Ready && groups.contains(instance.group())
             };
             let mut ready: Vec<_> = service.instances().filter(is_ready).collect();
-            self.ready[side] = ready.len();
+            self.ready_instances[side] = ready.len();
 
             ready.retain(|instance| instance.metadata().get(metrics_endpoint::KEY).is_some());
             // Sort previously selected instances first (`false < true`) so that their series aren't
@@ -161,7 +162,7 @@ impl Metrics {
                 scrapes.is_pending = true;
                 targets.push(ScrapeTarget {
                     rollout: rollout.id,
-                    service: index,
+                    service_index,
                     instance: Arc::clone(instance),
                     counters: counters.clone(),
                     is_expensive: scrapes.is_expensive,
@@ -187,7 +188,7 @@ impl Metrics {
     /// Completes an interval, substituting scraped counts if callers report too little traffic.
     ///
     /// Scraped and reported counts are never added together. `has_started` is whether all callers
-    /// use this step's weights, and `seconds` is the interval's length.
+    /// use this step's weights.
     pub(crate) fn end_interval(
         &mut self,
         interval: &mut Interval,
@@ -195,41 +196,42 @@ impl Metrics {
         canary: &Canary,
         step: &Step,
         has_started: bool,
-        seconds: f64,
+        interval_seconds: f64,
     ) {
-        self.intervals = self.intervals.saturating_add(1);
+        self.elapsed_intervals = self.elapsed_intervals.saturating_add(1);
         if self.instances.is_empty() {
             self.last_minute.clear();
             return;
         }
 
         let shares = Sides::new(step.fraction(), 1.0 - step.fraction());
-        let mut traffic =
-            Sides::from_fn(|side| Traffic::from_reports(load, groups(canary)[side], shares[side]));
-        if !has_started && let Some(before) = self.last_minute.iter().last() {
+        let mut counts = Sides::from_fn(|side| {
+            RequestCounts::from_reports(load, groups(canary)[side], shares[side])
+        });
+        if !has_started && let Some(previous_interval) = self.last_minute.iter().last() {
             // Some callers still use the old weights, so allow for the higher of the two shares.
             for side in Side::BOTH {
-                traffic[side].share = traffic[side].share.max(before[side].share);
+                counts[side].share = counts[side].share.max(previous_interval[side].share);
             }
         }
 
-        let mut served = Sides::<Sample>::default();
+        let mut served = Sides::<ReleaseTraffic>::default();
         for (id, scrapes) in &mut self.instances {
-            let release_traffic = &mut traffic[scrapes.side];
-            let ready = self.ready[scrapes.side].max(1) as f64;
-            let scraped = scrapes.end_interval(release_traffic.reported_requests / ready);
-            release_traffic.served.merge(&scraped.requests);
-            release_traffic.seconds += scraped.seconds;
-            served[scrapes.side].coverage += scraped.seconds / seconds / ready;
+            let release_counts = &mut counts[scrapes.side];
+            let ready = self.ready_instances[scrapes.side].max(1) as f64;
+            let scraped = scrapes.end_interval(release_counts.reported_requests / ready);
+            release_counts.served.merge(&scraped.requests);
+            release_counts.seconds += scraped.seconds;
+            served[scrapes.side].coverage += scraped.seconds / interval_seconds / ready;
             served[scrapes.side].add_served(id, &scraped.requests);
         }
-        self.last_minute.push(traffic);
+        self.last_minute.push(counts);
         self.use_served_if_unreported(interval, served);
     }
 
     /// Replaces the interval's reported counts with the scraped counts in `served`, if the last
     /// minute's load reports had too few requests or lacked method names.
-    fn use_served_if_unreported(&self, interval: &mut Interval, mut served: Sides<Sample>) {
+    fn use_served_if_unreported(&self, interval: &mut Interval, mut served: Sides<ReleaseTraffic>) {
         // Require request metrics from the control, but only a successful scrape from the canary. A
         // new canary may not export request metrics until it has served a request.
         let any_instance = |side, is_usable: fn(&InstanceScrapes) -> bool| {
@@ -243,26 +245,26 @@ impl Metrics {
             return;
         }
 
-        let minute = self.sum_traffic(0);
+        let minute = self.sum_last_minute(0);
         let mut served_requests = 0.0;
         for side in Side::BOTH {
-            let traffic = &minute[side];
-            if probes::may_be_mostly_probes(&traffic.served, traffic.seconds) {
-                served[side] = Sample::default();
+            let counts = &minute[side];
+            if probes::may_be_mostly_probes(&counts.served, counts.seconds) {
+                served[side] = ReleaseTraffic::default();
             } else {
                 served_requests +=
-                    traffic.served.requests() as f64 * self.extrapolation_factor(side);
+                    counts.served.requests() as f64 * self.extrapolation_factor(side);
             }
         }
 
         let required_reports = (REPORTED_FRACTION_MIN * served_requests)
             .min(REPORTED_REQUESTS_MIN * self.last_minute.iter().len() as f64);
-        let is_underreported = |count: fn(&Traffic) -> f64| {
+        let is_underreported = |count: fn(&RequestCounts) -> f64| {
             count(&minute.canary) + count(&minute.control) < required_reports
         };
-        if is_underreported(|traffic| traffic.reported_requests) {
+        if is_underreported(|counts| counts.reported_requests) {
             interval.use_served(Origin::Instances, served);
-        } else if is_underreported(|traffic| traffic.requests_with_method) {
+        } else if is_underreported(|counts| counts.requests_with_method) {
             interval.use_served(Origin::Both, served);
         }
     }
@@ -274,23 +276,23 @@ impl Metrics {
                 .instances
                 .iter()
                 .filter(|(_, scrapes)| scrapes.side == side);
-            ReleaseMetrics::new(instances, self.intervals.min(step.intervals))
+            ReleaseMetrics::new(instances, self.elapsed_intervals.min(step.intervals))
         })
     }
 
-    /// Sums the last minute's traffic, omitting the oldest `skipped` intervals.
+    /// Sums the last minute's traffic, omitting the oldest `skipped_intervals` intervals.
     ///
     /// The returned `share` is the maximum over the whole minute, including the omitted intervals.
-    fn sum_traffic(&self, skipped: usize) -> Sides<Traffic> {
+    fn sum_last_minute(&self, skipped_intervals: usize) -> Sides<RequestCounts> {
         Sides::from_fn(|side| {
-            let mut sum = Traffic::default();
-            for (index, traffic) in self.last_minute.iter().map(|pair| &pair[side]).enumerate() {
-                sum.share = sum.share.max(traffic.share);
-                if index >= skipped {
-                    sum.served.merge(&traffic.served);
-                    sum.seconds += traffic.seconds;
-                    sum.reported_requests += traffic.reported_requests;
-                    sum.requests_with_method += traffic.requests_with_method;
+            let mut sum = RequestCounts::default();
+            for (index, counts) in self.last_minute.iter().map(|pair| &pair[side]).enumerate() {
+                sum.share = sum.share.max(counts.share);
+                if index >= skipped_intervals {
+                    sum.served.merge(&counts.served);
+                    sum.seconds += counts.seconds;
+                    sum.reported_requests += counts.reported_requests;
+                    sum.requests_with_method += counts.requests_with_method;
                 }
             }
             sum
@@ -303,15 +305,15 @@ impl Metrics {
             .instances
             .values()
             .filter(|scrapes| scrapes.side == side && scrapes.is_selected);
-        self.ready[side] as f64 / scraped.count().max(1) as f64
+        self.ready_instances[side] as f64 / scraped.count().max(1) as f64
     }
 }
 
-impl Traffic {
-    fn from_reports(load: &ServiceLoad, groups: &[GroupName], share: f64) -> Traffic {
-        let mut traffic = Traffic {
+impl RequestCounts {
+    fn from_reports(load: &ServiceLoad, groups: &[GroupName], share: f64) -> RequestCounts {
+        let mut counts = RequestCounts {
             share,
-            ..Traffic::default()
+            ..RequestCounts::default()
         };
         for group in groups.iter().cloned().map(Some) {
             let [by_weight, by_name] = [&load.groups, &load.routed_by_name]
@@ -320,14 +322,14 @@ impl Traffic {
 
             // Instance metrics include requests routed by rule, so count those here too or the load
             // reports would look incomplete.
-            traffic.requests_with_method += load
+            counts.requests_with_method += load
                 .method_tables
                 .get(&group)
                 .map_or(0.0, |table| table.requests() as f64)
                 + by_name.latencies.requests() as f64;
-            traffic.reported_requests +=
+            counts.reported_requests +=
                 (total.requests + total.fallback_requests + total.cancelled) as f64;
         }
-        traffic
+        counts
     }
 }

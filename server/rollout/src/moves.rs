@@ -79,8 +79,10 @@ pub(crate) enum Action {
     /// Wait at this step. The rollout is held if it's still waiting this many intervals after the
     /// step's planned end.
     Wait(u32),
+    /// Stay at this step, and flag the rollout as needing attention.
     Hold,
     Advance,
+    /// Reduce the canary's share without ending the rollout.
     StepBack,
     /// Undo a step back.
     Return,
@@ -105,9 +107,9 @@ pub(crate) fn decide(inputs: &Inputs<'_>) -> ActionWithReason {
 
     // The plan can request a rollback instead of a hold. Keep the hold if the rollback is blocked.
     if action == Action::Hold && inputs.prefers_rollback_to_hold() {
-        let (restricted, reason) = restrict(inputs, (Action::RollBack, reason.clone()));
-        if restricted == Action::RollBack {
-            return (restricted, reason);
+        let (allowed_action, reason) = restrict(inputs, (Action::RollBack, reason.clone()));
+        if allowed_action == Action::RollBack {
+            return (allowed_action, reason);
         }
     }
     (action, reason)
@@ -164,15 +166,15 @@ fn rollback_is_on_trial(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
 /// At 100%, the control has no traffic to compare against, so step back instead.
 fn canary_is_worse_in_count(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     // Unlike `Inputs::find`, include services whose control is causing the degradation.
-    let worse = inputs
+    let reason = inputs
         .services
         .iter()
         .find_map(|service| service.find(Classification::WorseCount))?;
 
     if inputs.phase() == Some(Phase::FullTraffic) {
-        Some((Action::StepBack, worse))
+        Some((Action::StepBack, reason))
     } else {
-        Some((Action::RollBack, worse))
+        Some((Action::RollBack, reason))
     }
 }
 
@@ -181,27 +183,27 @@ fn canary_is_worse_in_count(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
 /// If load may be the cause, step back so that both releases carry similar load. Otherwise, give
 /// the canary a few minutes to warm up before rolling back.
 fn canary_is_worse_in_mean(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
-    if let Some(worse) = inputs.find(Classification::WorseUnderLoad) {
-        return Some((Action::StepBack, worse));
+    if let Some(reason) = inputs.find(Classification::WorseUnderLoad) {
+        return Some((Action::StepBack, reason));
     }
 
-    let (worse, intervals_max) = match inputs.find(Classification::SustainedWorseMean) {
-        Some(sustained) => (sustained, TREND),
+    let (reason, intervals_max) = match inputs.find(Classification::SustainedWorseMean) {
+        Some(reason) => (reason, TREND),
         None => (inputs.find(Classification::WorseMean)?, WAIT_MAX),
     };
     if inputs.checkpoint.worse_intervals > intervals_max {
-        return Some((Action::RollBack, worse));
+        return Some((Action::RollBack, reason));
     }
 
-    Some((WAIT_INDEFINITELY, worse.and(Clause::MayBeWarmingUp)))
+    Some((WAIT_INDEFINITELY, reason.and(Clause::MayBeWarmingUp)))
 }
 
 /// Row 4: if the service is worse than its baseline, step back to see if the canary is the cause.
 fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let rollout = inputs.rollout;
-    let mut worse = inputs.find(Classification::ServiceWorse)?;
+    let mut reason = inputs.find(Classification::ServiceWorse)?;
     if let Some(dependency) = inputs.dependency {
-        worse = worse.and(Clause::Dependency(
+        reason = reason.and(Clause::Dependency(
             dependency.cause.clone(),
             dependency.change.clone(),
         ));
@@ -232,7 +234,7 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         } else {
             Clause::WaitingAtStep
         };
-        return Some((Action::Wait(WAIT_MAX), worse.and(clause)));
+        return Some((Action::Wait(WAIT_MAX), reason.and(clause)));
     }
 
     // If a dependency was changed and then started failing, it's a likelier cause than the canary.
@@ -244,10 +246,10 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         && !is_only_canary_degraded
         && inputs.checkpoint.dependency_intervals < WAIT_MAX
     {
-        return Some((WAIT_INDEFINITELY, worse.and(Clause::WaitingForDependency)));
+        return Some((WAIT_INDEFINITELY, reason.and(Clause::WaitingForDependency)));
     }
 
-    Some((Action::StepBack, worse))
+    Some((Action::StepBack, reason))
 }
 
 /// Row 4, continued: hold a rollout that has stepped back [`STEPS_BACK_MAX`] times.
@@ -317,16 +319,16 @@ fn baseline_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
 fn evidence_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let wait = Action::Wait(wait_limit(&inputs.rollout.plan));
 
-    if let Some(inconclusive) = inputs.find(Classification::Inconclusive) {
-        return Some((wait, inconclusive));
+    if let Some(reason) = inputs.find(Classification::Inconclusive) {
+        return Some((wait, reason));
     }
-    if let Some(unstable) = inputs.find(Classification::ServiceUnstable) {
-        return Some((Action::Wait(WAIT_MAX), unstable));
+    if let Some(reason) = inputs.find(Classification::ServiceUnstable) {
+        return Some((Action::Wait(WAIT_MAX), reason));
     }
     if inputs.is_overdue
-        && let Some(too_few) = inputs.find(Classification::TooFewRequests)
+        && let Some(reason) = inputs.find(Classification::TooFewRequests)
     {
-        return Some((wait, too_few));
+        return Some((wait, reason));
     }
     if inputs.awaits_callers {
         return Some((wait, Reason::new(Cause::Analysis, Clause::AwaitingCallers)));
@@ -343,7 +345,9 @@ fn proceed(inputs: &Inputs<'_>) -> ActionWithReason {
         ..
     } = inputs;
 
-    if inputs.is_stepped_back() && (inputs.is_above_repeated_bake() || !rollout.has_shipped) {
+    let awaits_recovery =
+        inputs.is_stepped_back() && (inputs.is_above_repeated_bake() || !rollout.has_shipped);
+    if awaits_recovery {
         if checkpoint.healthy_intervals >= SETTLING {
             return (Action::Return, Reason::new(Cause::None, Clause::Recovered));
         }
@@ -366,7 +370,7 @@ fn proceed(inputs: &Inputs<'_>) -> ActionWithReason {
 fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWithReason {
     let plan = &inputs.rollout.plan;
     let checkpoint = inputs.checkpoint;
-    let blocked_clause = match action {
+    let to_blocked_clause = match action {
         Action::Run | Action::Wait(_) | Action::Hold => {
             return (action, reason);
         }
@@ -382,11 +386,12 @@ fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWi
 
     // Choose a fallback in case traffic can't shift back. Service-wide outages often resolve on
     // their own, so a rollout below 100% waits before it's held.
-    let in_place = if reason.cause == Cause::ServiceWorse && !inputs.rollout.has_all_traffic() {
-        Action::Wait(WAIT_MAX)
-    } else {
-        Action::Hold
-    };
+    let fallback_action =
+        if reason.cause == Cause::ServiceWorse && !inputs.rollout.has_all_traffic() {
+            Action::Wait(WAIT_MAX)
+        } else {
+            Action::Hold
+        };
 
     // A control that has lost capacity may fail more requests than the canary. Before rolling back,
     // test the control by returning to the first step. Skip this trial if the rollout is paused,
@@ -398,13 +403,13 @@ fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWi
         && inputs.rollout.state != State::Paused;
 
     let reject =
-        |fallback, reason: Reason, clauses| (fallback, reason.and(blocked_clause(clauses)));
+        |fallback, reason: Reason, clauses| (fallback, reason.and(to_blocked_clause(clauses)));
 
     if let Some(control) = inputs.worse_control() {
-        return reject(in_place, reason, control.clauses);
+        return reject(fallback_action, reason, control.clauses);
     }
     if checkpoint.is_rollback_unsafe && (action == Action::StepBack || needs_trial) {
-        return reject(in_place, reason, vec![Clause::ControlWasWorse]);
+        return reject(fallback_action, reason, vec![Clause::ControlWasWorse]);
     }
     if plan.report_only {
         return reject(Action::Hold, reason, vec![Clause::ReportOnly]);

@@ -41,10 +41,9 @@ pub struct QueryTarget {
     pub at: Timestamp,
     pub(crate) rollout: Revision,
     /// Index of the service in the rollout.
-    pub(crate) service: usize,
+    pub(crate) service_index: usize,
     name: String,
-    /// The start of the window.
-    started: Timestamp,
+    window_start: Timestamp,
     must_not_fall: bool,
 }
 
@@ -90,11 +89,11 @@ pub fn check_queries(plan: &Plan, queries: &Queries) -> Result<(), Invalid> {
     for name in &plan.queries {
         let Some(query) = queries.get(name) else {
             let names: Vec<&str> = queries.keys().map(String::as_str).collect();
-            let rule = match names.join(", ") {
-                names if names.is_empty() => {
-                    "requires replicas started with --prometheus and --queries".to_owned()
-                }
-                names => format!("must be one of the configured queries: {names}"),
+            let names = names.join(", ");
+            let rule = if names.is_empty() {
+                "requires replicas started with --prometheus and --queries".to_owned()
+            } else {
+                format!("must be one of the configured queries: {names}")
             };
             return Err(Invalid::new("query", name, rule));
         };
@@ -207,7 +206,7 @@ impl QueryWindows {
             return None;
         }
 
-        let started = std::mem::replace(&mut starts.current, now);
+        let window_start = std::mem::replace(&mut starts.current, now);
         let requests = [subject.groups.canary, subject.groups.control].map(|group| {
             let promql = query.render(subject.service.as_str(), group.as_str());
             (group.clone(), promql)
@@ -216,21 +215,23 @@ impl QueryWindows {
             requests,
             at: now,
             rollout: subject.rollout,
-            service: subject.service_index,
+            service_index: subject.service_index,
             name: name.to_owned(),
-            started,
+            window_start,
             must_not_fall: query.must_not_fall,
         })
     }
 
     /// Records a query result, unless it belongs to a previous step.
+    ///
+    /// The values are the canary's and then the control's, with `None` for an empty result.
     pub(crate) fn record(
         &mut self,
         target: &QueryTarget,
         result: Result<[Option<f64>; 2], String>,
     ) {
         let starts = self.starts.get(&target.name);
-        if starts.is_none_or(|starts| target.started < starts.first) {
+        if starts.is_none_or(|starts| target.window_start < starts.first) {
             return;
         }
 

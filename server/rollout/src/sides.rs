@@ -9,6 +9,7 @@ pub enum Side {
     Control,
 }
 
+/// One value for each release.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Sides<T> {
     pub canary: T,

@@ -58,14 +58,14 @@ pub(crate) const SIGNALS: &[Signal] = &[
         compares: "responses missing an expected header, cookie, media type or field",
         threshold: Some((Threshold::new(1.5, 0.05), MetricUnit::Ratio)),
         exception: "",
-        source: Source::Responses(0.05),
+        source: Source::Responses { weight: 0.05 },
     },
     Signal {
         name: RESTARTS,
         compares: "instances that exit without draining",
         threshold: None,
         exception: "significantly more than the control",
-        source: Source::Restarts(0.2),
+        source: Source::Restarts { weight: 0.2 },
     },
     Signal {
         name: LATENCY,
@@ -165,7 +165,7 @@ pub(crate) struct Signal {
     compares: &'static str,
     /// The default threshold and its margin's unit, or `None` if the threshold isn't configurable.
     threshold: Option<(Threshold, MetricUnit)>,
-    /// Qualifications displayed after the threshold.
+    /// Qualifications displayed after the threshold. May be empty.
     exception: &'static str,
     pub(crate) source: Source,
 }
@@ -177,10 +177,12 @@ pub(crate) struct Signal {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Source {
     Counts(Fault, Weights),
-    /// Sampled responses, with the signal's weight.
-    Responses(f64),
-    /// Instance restarts, with the signal's weight.
-    Restarts(f64),
+    Responses {
+        weight: f64,
+    },
+    Restarts {
+        weight: f64,
+    },
     Latency,
     Means(ObserveFn, Schedule),
     Queries,
@@ -218,11 +220,11 @@ impl Signal {
             Source::Counts(fault, weights) => Box::new(counts::Counts::new(
                 self.name, fault, weights, settings, state,
             )),
-            Source::Responses(weight) => {
+            Source::Responses { weight } => {
                 Box::new(responses::Responses::new(weight, settings, state))
             }
             Source::Queries => Box::new(queries::Queries::new(self.name, settings)),
-            Source::Restarts(weight) => Box::new(restarts::Restarts::new(weight)),
+            Source::Restarts { weight } => Box::new(restarts::Restarts::new(weight)),
             Source::Latency => Box::new(latency::Latency::new(self.name, settings)),
             Source::Means(observe, schedule) => {
                 Box::new(Means::new(self.name, observe, schedule, settings))
@@ -236,12 +238,12 @@ impl Signal {
     /// Returns whether this signal still applies when the canary has all traffic.
     pub(crate) fn works_without_control(&self, plan: &Plan) -> bool {
         match self.source {
-            Source::Restarts(_) | Source::Baseline => true,
+            Source::Restarts { .. } | Source::Baseline => true,
             // At 100%, only bakes check for traffic, because a bake must not pass without any. A
             // shipped rollout has already passed and is only being monitored.
             Source::Requests => plan.is_bake,
             Source::Counts(..)
-            | Source::Responses(_)
+            | Source::Responses { .. }
             | Source::Latency
             | Source::Means(..)
             | Source::Queries => false,
@@ -253,9 +255,10 @@ impl Signal {
         match self.source {
             Source::Counts(..) | Source::Requests | Source::Baseline => origin == Origin::Instances,
             Source::Latency => origin != Origin::Callers,
-            Source::Responses(_) | Source::Restarts(_) | Source::Means(..) | Source::Queries => {
-                false
-            }
+            Source::Responses { .. }
+            | Source::Restarts { .. }
+            | Source::Means(..)
+            | Source::Queries => false,
         }
     }
 
@@ -273,7 +276,7 @@ mod tests {
     fn count_signal_weights_add_up_to_one() {
         let weights = SIGNALS.iter().map(|signal| match signal.source {
             Source::Counts(_, weights) => weights.all + weights.methods,
-            Source::Responses(weight) | Source::Restarts(weight) => weight,
+            Source::Responses { weight } | Source::Restarts { weight } => weight,
             _ => 0.0,
         });
         assert!((weights.sum::<f64>() - 1.0).abs() < 1e-9);

@@ -8,24 +8,27 @@ use trimtab_registry::route::WHOLE;
 
 const INTERVAL_SECONDS_MAX: u32 = 5;
 
+/// Upper bound on [`wait_limit`], before it's converted to intervals.
+const WAIT_SECONDS_MAX: u32 = 15 * 60;
+
 /// Intervals per minute. If a plan uses shorter intervals, all windows shrink proportionally.
-pub(crate) const MINUTE: u32 = 60 / INTERVAL_SECONDS_MAX;
+pub(crate) const INTERVALS_PER_MINUTE: u32 = 60 / INTERVAL_SECONDS_MAX;
 
-/// How long the canary has to improve after a regression in an average, such as latency.
-pub(crate) const TREND: u32 = 2 * MINUTE;
+/// Intervals that the canary has to improve after a regression in an average, such as latency.
+pub(crate) const TREND: u32 = 2 * INTERVALS_PER_MINUTE;
 
-/// How long a condition must persist before a rollout acts on it without statistical proof.
-pub(crate) const SETTLING: u32 = 3 * MINUTE;
+/// Intervals that a condition must persist before a rollout acts on it without statistical proof.
+pub(crate) const SETTLING: u32 = 3 * INTERVALS_PER_MINUTE;
 
-/// The window for comparing means, instances and restarts.
-pub(crate) const LONG_WINDOW: u32 = 5 * MINUTE;
+/// The window, in intervals, for comparing means, instances and restarts.
+pub(crate) const LONG_WINDOW: u32 = 5 * INTERVALS_PER_MINUTE;
 
 /// Per-interval decay factor. A sum that decays at this rate mostly reflects the last
 /// [`LONG_WINDOW`].
 pub(crate) const DECAY: f64 = 1.0 - 1.0 / LONG_WINDOW as f64;
 
-/// Maximum time that a step waits for a service to recover or a mean to improve.
-pub(crate) const WAIT_MAX: u32 = 15 * MINUTE;
+/// Maximum number of intervals that a step waits for a service to recover or a mean to improve.
+pub(crate) const WAIT_MAX: u32 = 15 * INTERVALS_PER_MINUTE;
 
 /// Minimum number of observations needed to evaluate a mean.
 ///
@@ -113,7 +116,7 @@ pub fn short_interval_warning(plan: &Plan) -> Option<String> {
     (interval_seconds(plan) < INTERVAL_SECONDS_MAX).then(|| {
         format!(
             "{cause}; one-minute analysis windows are shortened to {}, leaving less warm-up time",
-            describe_time(plan, MINUTE)
+            describe_time(plan, INTERVALS_PER_MINUTE)
         )
     })
 }
@@ -138,5 +141,8 @@ pub(crate) fn describe_time(plan: &Plan, intervals: u32) -> String {
 /// Returns how many intervals a step may wait for traffic or a conclusive result: 1.5 times the
 /// bake duration, up to 15 minutes.
 pub(crate) fn wait_limit(plan: &Plan) -> u32 {
-    intervals_for(plan, (plan.bake_seconds * 3).div_ceil(2).min(15 * 60))
+    intervals_for(
+        plan,
+        (plan.bake_seconds * 3).div_ceil(2).min(WAIT_SECONDS_MAX),
+    )
 }

@@ -42,8 +42,8 @@ pub(super) enum RecordOutcome {
     Dropped,
 }
 
-/// Identifies a budget of [`DISTINCT_REQUESTS_MAX`]. Each identity has one for allowed requests and
-/// one for denied requests.
+/// The key to which the [`DISTINCT_REQUESTS_MAX`] limit applies. An identity's allowed and denied
+/// requests are limited separately.
 #[derive(Debug, Eq, Hash, PartialEq)]
 struct ClientKey {
     identity: String,

@@ -31,8 +31,8 @@ pub(crate) const REPLICA: &str = "replica";
 /// Window over which forced disconnects are spread, to avoid a reconnect storm.
 const DISCONNECT_JITTER_SECS: u64 = 5;
 
-/// A client whose certificate is overdue for renewal must reconnect within 1% of the certificate's
-/// lifetime. That interval is clamped to these bounds.
+/// Bounds on the maximum age of a connection whose client certificate is overdue for renewal.
+/// Within these bounds, the maximum age is 1% of the certificate's lifetime.
 const RECONNECT_SECS_MIN: u64 = 10;
 const RECONNECT_SECS_MAX: u64 = 3_600;
 

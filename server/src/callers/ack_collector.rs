@@ -99,9 +99,10 @@ impl AckCollector {
         let mut removed_peers = self.poller.running_peers();
         let mut responses = self.peers.query_all(QUERY_TIMEOUT, &request).await;
 
-        // A replica that was just removed is no longer queried, but its callers aren't recorded as
-        // lost until the next poll. Until then, treat the replica as unresponsive so that commands
-        // still wait for those callers.
+        // Treat replicas that were just removed from the cluster as unresponsive, so that commands
+        // still wait for their callers. Otherwise those callers would be missed: a removed replica
+        // is no longer queried, and the poller won't record its callers as lost until the next
+        // poll.
         removed_peers.retain(|replica| responses.iter().all(|(queried, _)| queried != replica));
         responses.extend(removed_peers.into_iter().map(|replica| (replica, None)));
         responses

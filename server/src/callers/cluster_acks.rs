@@ -100,8 +100,8 @@ impl ClusterAcks {
 
     /// Records a replica that didn't respond.
     ///
-    /// Discards the counts in `outage`, because the other responses already include them, filtered
-    /// to the requested services.
+    /// The caller counts in `outage.expected` are ignored. The replicas that did respond supply the
+    /// same counts, already filtered to the requested services.
     pub fn add_outage(&mut self, outage: Loss) {
         self.unreachable.insert(outage.replica);
         self.add_loss(Loss {
@@ -187,9 +187,9 @@ impl ClusterAcks {
 
     /// Returns whether the group has no in-flight requests and every caller is accounted for.
     pub fn is_idle(&self, service: &ServiceName, group: &GroupName) -> bool {
-        // A caller that has never acked hasn't sent a load report either, so it may have unreported
-        // requests in flight. Every ack is at least revision 1, so checking for that revision finds
-        // exactly those callers.
+        // In-flight counts are only complete once every caller has acked at least once, because a
+        // caller that has never acked hasn't sent a load report either. Revisions start at 1, so
+        // any ack counts as an ack of revision 1.
         let first_acks = self.acks(std::slice::from_ref(service), 1);
         first_acks.is_complete() && self.in_flight(service, group).is_empty()
     }

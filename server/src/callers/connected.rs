@@ -284,8 +284,9 @@ impl ConnectedCallers {
 
     /// Registers a caller that uses the client crate.
     pub fn connect_client(&self, caller_id: String, secret: u64, name: String) -> ConnectionId {
-        // A client whose secret was `NO_SECRET` could impersonate an adapter caller, so replace
-        // that value. See `process_key`.
+        // `NO_SECRET` (zero) is reserved for callers that connect through an adapter. Raise the
+        // client's secret to at least 1 so that it can't impersonate one of them. See
+        // `process_key`.
         self.open(Caller::new(
             caller_id,
             secret.max(1),
@@ -551,8 +552,9 @@ impl ConnectedCallers {
                 if index < NAMED_MAX {
                     ack.caller.named_ack(service, ack.revision)
                 } else {
-                    // Anonymous acks carry the process key in `secret`, so that they can still be
-                    // deduplicated across replicas.
+                    // The remaining acks omit the caller's ID and name. Send the process key in the
+                    // `secret` field, so that acks from the same process can still be merged across
+                    // replicas.
                     CallerAck {
                         secret: ack.key,
                         ..ack.caller.unnamed_ack(service, ack.revision)
@@ -611,12 +613,13 @@ impl ConnectedCallers {
     }
 }
 
-/// Hashes a caller's ID and secret into a key that identifies its process across replicas. If the
-/// ID is empty, `secret` is already the key.
+/// Hashes a caller's ID and secret into a key that identifies its process across replicas.
 ///
-/// Adapter callers have no secret, so their keys are predictable. Those keys are always odd and all
-/// others are even, which stops a client from choosing a colliding secret and acking on an adapter
-/// caller's behalf.
+/// An anonymous ack has an empty ID and carries its key in `secret`, which is returned unchanged.
+///
+/// Callers that connect through an adapter have no secret, so anyone can compute their keys. A
+/// client could then choose a secret that produces the same key, and ack on that caller's behalf.
+/// To prevent this, adapter callers get odd keys and all other callers get even keys.
 pub(super) fn process_key(caller_id: &str, secret: u64) -> u64 {
     let id = trimtab_proto::checksum(caller_id.as_bytes());
     match (caller_id, secret) {

@@ -239,10 +239,10 @@ impl LostCallers {
         }
     }
 
-    /// While this replica is shedding callers, raises the number expected to reconnect to the
-    /// highest cluster-wide caller count seen.
+    /// Updates how many callers are expected to reconnect while this replica is shedding load.
     ///
-    /// This counts each caller once, no matter how often it retries or which replica accepts it.
+    /// The estimate is the highest cluster-wide caller count seen. Unlike a count of rejections,
+    /// this includes each caller once, no matter how often it retries or which replica accepts it.
     fn update_shed_counts(&mut self, now: Duration) {
         for cause in [Cause::Shed, Cause::ShedXds] {
             let Some(shed) = self.losses.get(&(self.local_id, cause)) else {

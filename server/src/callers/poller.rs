@@ -94,8 +94,10 @@ impl Poller {
         }
     }
 
-    /// Returns each member's poll result and the combined quorum, or `None` if any member's first
-    /// heartbeat is still pending.
+    /// Returns each member's poll result, and the members that this replica or any responsive peer
+    /// considers part of the quorum.
+    ///
+    /// Returns `None` if any member's first heartbeat is still pending.
     fn poll_results(
         &self,
         counts: CallerCounts,

@@ -382,8 +382,8 @@ async fn remove(
     let id = ReplicaId(request.id);
     check_not_superseded(&cluster, id, request.started_at_revision).await?;
 
-    // The leader can't remove itself, so step down and let its successor make the change. The last
-    // voter has no successor, and falls through to be rejected below.
+    // The leader can't remove itself, so step down and let its successor make the change. If the
+    // leader is the only voter, there's no successor, and `change_members` rejects the removal.
     let is_last_voter = cluster.raft.status().borrow().members.voters().eq([id]);
     if id == cluster.id && !is_last_voter {
         return Err(step_down(&cluster).await);

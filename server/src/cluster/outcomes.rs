@@ -47,9 +47,11 @@ pub(super) async fn compare(cluster: Arc<Cluster>) {
     }
 }
 
-/// Compares a peer's outcome hashes with ours.
+/// Checks whether a peer got the same results from applying the log as this replica did.
 ///
-/// A matching checkpoint alone is inconclusive, because the replicas may have diverged after it.
+/// Hashes are only comparable at the same log index. If the peer sent no hash for our latest index,
+/// this compares the hashes at our last checkpoint. A mismatch there proves divergence, but a match
+/// is inconclusive because the replicas may have diverged since.
 fn compare_hashes(registry: &Registry, peer: &HeartbeatResponse) -> Comparison {
     let [latest, checkpoint] = registry.outcome_hashes();
     if let Some(hash) = peer.outcome_hashes.get(&latest.index) {

@@ -35,10 +35,11 @@ pub(crate) struct InstanceWriter<'a> {
     pub(crate) client: &'a ClientConnection,
 }
 
-/// The situation in which a client registers an existing instance again. This varies by protocol.
+/// When a protocol's clients register an existing instance again.
 ///
-/// A client with an expired certificate may only re-register. That keeps running instances
-/// available without admitting new instances.
+/// This determines which registrations are accepted from a client whose certificate has expired.
+/// Such a client may re-register, which keeps running instances available, but may not add new
+/// instances.
 #[derive(Clone, Copy)]
 pub(crate) enum Reregistration {
     /// The client re-registers with the same attributes after losing its lease.

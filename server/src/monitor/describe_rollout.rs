@@ -100,8 +100,9 @@ fn display_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> 
         _ => stored_checkpoint(rollout),
     };
 
-    // No checkpoint is stored when an operator ends a rollout. The previous checkpoint could be a
-    // minute old, so don't show its progress.
+    // Hide the checkpoint's progress if it's outdated: either it belongs to another step, or an
+    // operator ended the rollout without completing it. An operator's action doesn't store a new
+    // checkpoint, so the last one could be a minute old.
     let is_ended_by_operator = !rollout.is_live() && rollout.finding.cause == Cause::Operator;
     let is_other_step = !is_for_current_step(&checkpoint, rollout);
     if is_other_step || (is_ended_by_operator && rollout.state != State::Completed) {
@@ -114,7 +115,8 @@ fn display_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> 
 
 /// Returns the cause and message that explain a rollout's state.
 ///
-/// Prefers the checkpoint's `waits_for`, which has fresher numbers than the replicated state.
+/// Both `rollout.finding` and `checkpoint.waits_for` can supply an explanation. The checkpoint's is
+/// preferred because its numbers are more recent.
 fn explain_state(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::RolloutCause, String) {
     let cause = cause_to_wire(rollout.finding.cause);
     let message = &rollout.finding.message;

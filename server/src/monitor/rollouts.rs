@@ -72,9 +72,10 @@ impl Monitor {
             .await
             .pop();
 
-        // Warning about unreported traffic requires listing every caller. That's too expensive for
-        // commands that follow a rollout, which poll it by ID every second. For requests by ID,
-        // skip the warning until the rollout is completed or held.
+        // Skip the unreported traffic warning if this request looks like a progress poll: it asks
+        // for the rollout by ID, and the rollout is neither completed nor held. Commands that
+        // follow a rollout poll every second, and computing the warning requires listing every
+        // caller.
         let is_polled = |rollout: &v1::Rollout| {
             let has_verdict = matches!(
                 rollout.state(),

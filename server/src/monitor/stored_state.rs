@@ -17,8 +17,10 @@ use crate::monitor::alarms;
 use crate::monitor::describe_rollout;
 use crate::monitor::lagging_callers::RevisionAge;
 
-/// When the registry has to guess a route, the route's timestamp is the time of the service's first
-/// registration. The route may actually be created up to this much later.
+/// Maximum delay between a guessed route's timestamp and the route's actual creation.
+///
+/// When the registry can't recover a route and has to guess it, the route is stamped with the time
+/// of the service's first registration.
 const GUESS_DELAY: Duration = Duration::from_secs(60);
 
 /// Service state that is shown to operators but not sent to callers.

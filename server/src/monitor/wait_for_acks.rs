@@ -71,9 +71,9 @@ impl Monitor {
             is_finished: false,
         };
 
-        // The stream isn't polled while its client isn't reading. That could leave responses from
-        // peers unread, blocking the connections between replicas. To avoid this, compute each
-        // stream item in its own task.
+        // Compute each item in its own task, so that the work finishes even if the client stops
+        // reading and the stream is no longer polled. Otherwise, responses from peers could be left
+        // unread and block the connections between replicas.
         Ok(stream::unfold(wait, |mut wait| async move {
             let next = tokio::spawn(async move {
                 let response = wait.next_response().await?;
@@ -109,9 +109,10 @@ impl AckWait {
 
         let (_permit, awaited_revision) = match self.acquire_permit().now_or_never() {
             Some(permit) => (permit, revision),
-            // Permits run out when, for example, hundreds of instances drain together. If each
-            // stream held a permit while waiting for slow callers, the streams would wait one after
-            // another. Instead, wait without a permit and then collect whichever acks have arrived.
+            // No permit is free, for example because hundreds of instances are draining together.
+            // Wait for this replica's callers first, and only then take a permit to collect
+            // whichever acks have arrived. Holding a permit during the wait would make the streams
+            // wait for slow callers one after another.
             None => {
                 collector.wait_for_local_acks(services, revision).await;
                 (self.acquire_permit().await, ANY_REVISION)

@@ -67,7 +67,7 @@ impl Acceptor {
     /// identified by their certificates.
     pub(crate) async fn serve(
         self,
-        mut sockets: TcpListener,
+        mut tcp_listener: TcpListener,
         port: Port,
         routes: Routes,
         raft_runtime: Handle,
@@ -89,17 +89,17 @@ impl Acceptor {
             tasks: TaskTracker::new(),
         });
 
-        let accepting = listener.accept(&mut sockets);
+        let accepting = listener.accept(&mut tcp_listener);
         closing.run_until_cancelled(accepting).await;
 
-        drop(sockets);
+        drop(tcp_listener);
         listener.tasks.close();
         listener.tasks.wait().await;
     }
 }
 
 impl Listener {
-    async fn accept(self: &Arc<Self>, sockets: &mut TcpListener) {
+    async fn accept(self: &Arc<Self>, tcp_listener: &mut TcpListener) {
         loop {
             // Accept one connection per scheduler pass, like nginx's `multi_accept off`. Thousands
             // of concurrent handshakes would slow each other down and delay keepalives on existing
@@ -108,7 +108,7 @@ impl Listener {
 
             // Unlike Tokio's `accept`, axum's backs off and retries on errors, such as running out
             // of file descriptors.
-            let (socket, from) = axum::serve::Listener::accept(sockets).await;
+            let (socket, from) = axum::serve::Listener::accept(tcp_listener).await;
             let Some(permits) = self.acquire(from).await else {
                 self.record_close(CloseReason::Limit);
                 continue;

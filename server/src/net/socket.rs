@@ -118,8 +118,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // The connection's task starts every poll with a read, so a read after a flush means that a
-        // new poll has begun. Reset the state so that the first write in this poll yields.
+        // To batch updates, the first write in each poll of the connection's task yields to other
+        // tasks. Every poll starts with a read, so a read after a flush means that a new poll has
+        // begun and the next write should yield again.
         if self.flush == Flush::Flushed {
             self.flush = Flush::Idle;
         }

@@ -197,8 +197,8 @@ async fn wait_for_former_cluster(
         .wait_for_contact(cluster_id(initial_members), wait)
         .await?;
 
-    // Every initial member has just reported that it isn't in another cluster. If the message came
-    // from an initial member, it was sent before that member lost its data and can be ignored.
+    // Ignore the message if it came from an initial member. They have all just reported that they
+    // aren't in another cluster, so the message must date from before its sender lost its data.
     let is_initial_member = initial_members
         .get(&member.id)
         .is_some_and(|initial_member| initial_member.address == member.address);
@@ -266,12 +266,13 @@ async fn poll_until_decided(
             }
         };
 
-        // Listing initial members tells peers that this replica is about to create its own cluster,
-        // and an existing cluster refuses to add such a replica. Omit the list while waiting for
-        // admission.
+        // Update the `Identify` response that peers see. While this replica is waiting for
+        // admission, omit `initial_members`. That list signals that the replica is about to create
+        // its own cluster, so an existing cluster would refuse to add it.
         //
-        // Rebuild the response every round so that the list can reappear. Otherwise, replicas that
-        // all lost their data one after another could never create a new cluster.
+        // Start from a fresh response every round, so that the list returns if the replica stops
+        // waiting for admission. Otherwise, replicas that all lost their data one after another
+        // could never create a new cluster.
         let mut response = identify_response(replica, initial);
         let waiting_for = match decision {
             Decision::Wait(waiting_for) => waiting_for,

@@ -25,7 +25,7 @@ const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
     "{service} {group} is still serving traffic: its metrics show {} requests in \
      {SAMPLE_WINDOW:?} to {}. Check for callers that bypass the weights or hold old connections",
     .requests.requests(),
-    probes::busiest(.requests)
+    probes::format_busiest_routes(.requests)
 )]
 pub(super) struct StillServing {
     service: ServiceName,
@@ -110,7 +110,7 @@ impl Operations {
         if warning.is_none() && requests.requests() > 0 {
             warning = Some(format!(
                 "group {group} is still serving a few requests, which may be probes: {}",
-                probes::busiest(&requests)
+                probes::format_busiest_routes(&requests)
             ));
         }
         Ok(warning)

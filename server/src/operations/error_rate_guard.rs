@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use trimtab_load::findings::{Evidence, Finding, Kind};
+use trimtab_load::findings::{Evidence, Finding, FindingKind};
 use trimtab_proto::v1::{AlarmKind, DescribeResponse};
 use trimtab_registry::history::RouteChange;
 use trimtab_registry::name::GroupName;
@@ -66,7 +66,7 @@ pub(crate) fn check(
         };
 
         let name = service.name();
-        if finding.subject.kind() == Kind::InstanceHighErrorRate {
+        if finding.subject.kind() == FindingKind::InstanceHighErrorRate {
             result
                 .warnings
                 .push(requests::from_finding(name, finding).to_string());
@@ -81,12 +81,14 @@ pub(crate) fn check(
     result
 }
 
-/// Returns `true` if a finding about `group` should block the change.
+/// Returns `true` if a finding about `group` should block shifting traffic to it.
 ///
-/// An operator who shifts traffic back to an older release is probably fixing an outage. Such a
-/// shift is only blocked by errors from the last few seconds.
+/// The finding must show that another release is doing better. If `group` is the older of the two,
+/// the operator is probably fixing an outage, so only a high error rate in the last few seconds
+/// blocks the shift.
 fn should_reject(finding: &Finding, group: &GroupName, service: &Service) -> bool {
-    let fails_now = finding.is_recent && finding.subject.kind() == Kind::ReleaseHighErrorRate;
+    let fails_now =
+        finding.is_recent && finding.subject.kind() == FindingKind::ReleaseHighErrorRate;
     finding
         .better
         .as_ref()

@@ -98,7 +98,7 @@ fn request_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
     served.advice = format!(
         "from {}; busiest routes: {}",
         series.count,
-        probes::busiest(requests)
+        probes::format_busiest_routes(requests)
     );
 
     let routes = requests

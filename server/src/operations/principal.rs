@@ -142,8 +142,9 @@ fn authorize(
             let latest_rollout = registry.rollouts().for_service(&request.service).next();
             require_with_rollout(&request.service, latest_rollout)?;
 
-            // Call `check_release` before `pin_rollout`, which adds a rollout ID to the request.
-            // Otherwise, `check_release` would assume that the client had supplied the ID.
+            // Check that the request refers to this rollout's release. This must happen before
+            // `pin_rollout` fills in `expected_id`, because `check_release` takes that ID to mean
+            // that the client chose the rollout explicitly.
             if let Some(latest_rollout) = latest_rollout {
                 registry
                     .check_release(latest_rollout, request)

@@ -267,12 +267,13 @@ impl Replica {
         Ok(())
     }
 
-    /// Checks for data loss when a heartbeat's commit index is beyond the end of the local log.
+    /// Returns a fatal error if `heartbeat` proves that this replica has lost entries. Call this
+    /// when a heartbeat's commit index is beyond the end of the local log.
     ///
-    /// A leader never sends a commit index above what the follower has acknowledged, so such a
-    /// heartbeat means that this replica has lost acknowledged entries. The replica only stops if
-    /// it already follows the sender. After a restart, the first heartbeat establishes the leader
-    /// and the second one stops the replica.
+    /// A leader never sends a commit index above what the follower has acknowledged, so this
+    /// replica must once have had those entries. Only a heartbeat from the leader that it already
+    /// follows counts as proof. After a restart, the first heartbeat therefore establishes the
+    /// leader, and the second stops the replica.
     fn check_acknowledged(&self, heartbeat: &Message) -> Result<(), FatalError> {
         let leader = (self.node.raft.leader_id, self.term());
         if (heartbeat.from, heartbeat.term) != leader {
@@ -324,8 +325,8 @@ impl Replica {
             return Err(MessageError::SenderDiskMismatch { from, disk_id });
         }
 
-        // A vote request doesn't show that its sender is reachable. The sender has no leader,
-        // possibly because it can send messages but not receive them.
+        // Mark the sender as active, unless it's requesting a vote. A candidate hasn't heard from a
+        // leader, possibly because it can send messages but not receive them.
         if !is_vote_request(kind) {
             self.peer_activity.record_message(from);
         }
@@ -432,8 +433,9 @@ impl Replica {
     /// Returns the current leader, which may be this replica, or `ReplicaId::NONE` if unknown.
     pub fn leader_id(&self) -> ReplicaId {
         let leader = ReplicaId(self.node.raft.leader_id);
-        // Raft only clears an unresponsive leader's ID when this replica campaigns. Learners never
-        // campaign, so a learner also checks that it has heard from the leader recently.
+        // On a voter, Raft's leader ID can be used as is, because Raft clears it when the leader
+        // stops responding and the voter campaigns. A learner never campaigns and would keep the
+        // old ID, so it must also have heard from the leader recently.
         let is_kept_current = self.node.raft.promotable() || leader == self.id();
         if is_kept_current || self.peer_activity.is_active(leader) {
             leader

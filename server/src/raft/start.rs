@@ -105,9 +105,9 @@ pub fn start<O: ApplyListener + Send + 'static>(
     let (status, status_receiver) = watch::channel(ready_handler.status());
     let registry = ready_handler.registry();
 
-    // This replica must notice its own stall before peers can elect a new leader. Peers measure the
-    // election timeout from the last heartbeat, which may have been sent a full heartbeat interval
-    // before the stall. Subtract that interval.
+    // Compute how long the Raft thread can stall before peers could elect a new leader. Peers
+    // measure the election timeout from the last heartbeat, which may have been sent a full
+    // heartbeat interval before the stall, so subtract that interval.
     let stall_limit_ticks = config.election_ticks.saturating_sub(config.heartbeat_ticks);
     let stall_limit = config.tick_interval * u32::try_from(stall_limit_ticks).unwrap_or(u32::MAX);
     let shared = Arc::new(Shared::new(stall_limit));

@@ -129,8 +129,9 @@ impl Files {
             new.check_server_auth(&settings.directory)?;
         }
 
-        // Peers with slower clocks would reject a certificate that has only just become valid. Wait
-        // for `CLOCK_MARGIN_SECONDS`, unless the old certificate expires first.
+        // Switch to the new certificate `CLOCK_MARGIN_SECONDS` after it becomes valid, so that
+        // peers whose clocks are behind don't reject it. Switch sooner if the old certificate
+        // expires first, but never before the new one is valid.
         let now = now();
         let old_expiry = self.loaded.certificate.not_after;
         let switch_at = (new.valid_from + CLOCK_MARGIN_SECONDS).min(old_expiry.max(new.valid_from));

@@ -61,9 +61,10 @@ pub(super) async fn inspect(
     }
 }
 
-/// Checks the metrics of one ready instance in each active, dark or torn-down group.
+/// Checks whether the registry can scrape metrics from the service's other releases.
 ///
-/// `inspected` is the result of an earlier scrape. The group that it came from is skipped.
+/// Tries one ready instance in each active, dark or torn-down group. Skips the group that has
+/// already been scraped to produce `inspected`.
 pub(super) async fn check_other_releases(
     admin: &AdminClient,
     status: &DescribeResponse,

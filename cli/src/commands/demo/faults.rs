@@ -63,8 +63,8 @@ impl Faults {
     /// Over consecutive requests, each fault occurs at roughly its configured rate.
     pub(super) fn for_request(&self, number: u64) -> Option<Fault> {
         let ring_size = u64::from(TOTAL_BASIS_POINTS);
-        // Point 0 gets a fault at any nonzero fault rate. Add 1 so that the first request doesn't
-        // always land there.
+        // Add 1 so that request 0 doesn't land on point 0. The faults' ranges start at that point,
+        // so the first request would always get a fault, however low the fault rate.
         let point = (number % ring_size + 1) * STRIDE % ring_size;
         let shares = [
             (self.fail, Fault::Fail),

@@ -119,9 +119,9 @@ fn render_safety(rollout: &Rollout) -> String {
         return String::new();
     }
 
-    // The evidence figure shows how close the canary is to a rollback, based only on error counts.
-    // It can be low while a signal that compares means is failing. Hide the figure when any signal
-    // fails, so that the screen doesn't contradict itself.
+    // Hide the evidence figure (how close the canary is to a rollback) if any signal is failing.
+    // The figure is based only on error counts, so it can be low while a signal that compares means
+    // fails, and the screen would then contradict itself.
     let has_failed_signal = rollout
         .targets
         .iter()

@@ -127,8 +127,8 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
         ));
     }
 
-    // A retried request returns the rollout's current state, and the rollout may have been rolled
-    // back since the first attempt.
+    // Fail if the rollout has already been undone. If the request was a retry, the response
+    // contains the rollout's current state, which may reflect a rollback since the first attempt.
     confirmation::check_not_undone(rollout)
 }
 

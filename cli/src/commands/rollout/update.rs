@@ -103,8 +103,9 @@ async fn send(
     if response.dry_run {
         output.note(change::DRY_RUN);
     } else if action != RolloutAction::Abort {
-        // A retried request returns the rollout's current state, and the rollout may have been
-        // rolled back since the first attempt.
+        // Fail if the rollout has already been undone. If the request was a retry, the response
+        // contains the rollout's current state, which may reflect a rollback since the first
+        // attempt.
         confirmation::check_not_undone(response.rollout())?;
     }
     Ok(response)

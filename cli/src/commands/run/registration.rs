@@ -17,9 +17,10 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// How long to let an in-flight registration finish after the desired status changes. The
-/// registration may still succeed, and the instance can't be drained or deregistered without the
-/// resulting handle.
+/// How long to wait for an in-flight registration request after the desired status changes.
+///
+/// The registry may still accept the request. If it does, this task needs the resulting handle to
+/// drain or deregister the instance.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Registers, drains and deregisters one instance, retrying with backoff.

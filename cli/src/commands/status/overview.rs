@@ -17,6 +17,13 @@ use crate::output::table::{BAD, Cell, DIM, NOTICE, PLAIN, Table, with_command, w
 /// Maximum number of alarms to show per service.
 const ALARMS_SHOWN_MAX: usize = 3;
 
+/// The columns to truncate if the service table is too wide.
+const SERVICE_COLUMN: usize = 0;
+const ROUTE_COLUMN: usize = 1;
+
+/// Minimum width of a truncated column, in characters.
+const COLUMN_WIDTH_MIN: usize = 12;
+
 /// How long a finished rollout stays in the overview.
 const RECENT_ROLLOUT_WINDOW: Duration = Duration::from_secs(3_600);
 
@@ -118,8 +125,8 @@ impl Listing {
             ]);
         }
 
-        table.fit(1, 12);
-        table.fit(0, 12);
+        table.fit(ROUTE_COLUMN, COLUMN_WIDTH_MIN);
+        table.fit(SERVICE_COLUMN, COLUMN_WIDTH_MIN);
         table
     }
 

@@ -13,8 +13,9 @@ use crate::outcome::Outcome;
 use crate::sticky::Bucket;
 use crate::view::InstanceStatus;
 
-/// A request canceled after this multiple of the expected latency probably hit an application
-/// timeout, so outlier detection counts it as a failure.
+/// How long a canceled request must have waited for outlier detection to count it as a failure, as
+/// a multiple of the endpoint's average latency. A request canceled that late probably hit the
+/// application's timeout.
 const LATE_CANCEL_LATENCY_FACTOR: u32 = 8;
 
 /// Requests canceled sooner than this never count as failures.

@@ -15,12 +15,13 @@ use crate::balance::weighted_round_robin::WeightedItem;
 use crate::policy::Balancing;
 use crate::sticky::StickyKey;
 
-/// Endpoints can disconnect after the picker is built. Round robin skips up to this many
-/// unavailable endpoints, then falls back to scanning the whole group.
+/// How many unavailable endpoints round robin skips before the picker scans the whole group
+/// instead. The schedule can include endpoints that have disconnected since the picker was built.
 const TURNS_SKIPPED_MAX: usize = 8;
 
-/// A retry picks this many endpoints and uses the least loaded. With five picks, even if half the
-/// group is hung, only about one retry in a thousand goes to a hung endpoint.
+/// How many endpoints to pick as candidates for a retry, which goes to the least loaded of them.
+/// With five picks, even if half the group is hung, only about one retry in a thousand goes to a
+/// hung endpoint.
 const PICKS_PER_RETRY: usize = 5;
 
 /// Latencies within this factor of each other are treated as equal. Otherwise, at low request
@@ -98,9 +99,9 @@ impl<T> EndpointGroup<T> {
             None => Vec::new(),
         };
 
-        // Slow start scales capacities, so apply it last. If `into_active` saw the scaled values,
-        // it could enter panic mode. If the hash table used them, every slow start step would remap
-        // keys.
+        // Scale capacities for slow start only after choosing the endpoints in rotation.
+        // `into_active` needs the unscaled capacities, or slow start could trigger panic mode. The
+        // hash table needs them too, or every slow start step would remap keys.
         let mut endpoints = group.into_active();
         for (_, candidate) in &mut endpoints {
             candidate.capacity *= candidate.slow_start_step;

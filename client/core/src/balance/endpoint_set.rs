@@ -232,8 +232,9 @@ impl<C: Connection> EndpointSet<C> {
         now: Instant,
         rng: &mut impl Rng,
     ) -> Option<UnreachableCounter> {
-        // Don't report drained groups, which are unreachable on purpose. The registry ignores
-        // unreachable counts during a drain, but our report could arrive long after the drain ends.
+        // Leave out drained groups, which are unreachable on purpose. We can't rely on the registry
+        // to discard their counts: it only does that during the drain, and our report could arrive
+        // long after the drain ends.
         let mut groups = fallback.unreachable.clone();
         groups.retain(|group| !self.view.is_drained(group));
 

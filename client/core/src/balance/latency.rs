@@ -32,8 +32,9 @@ impl LatencyAverage {
         });
         average.samples = average.samples.saturating_add(1);
 
-        // A sample's weight grows with the time since the previous one. The floor of 1 / samples
-        // keeps the first sample from dominating the average for several seconds.
+        // Give the new sample more weight the longer it has been since the previous one. The nth
+        // sample always gets a weight of at least 1/n, as in a plain mean. Otherwise, the first
+        // sample would dominate the average for several seconds.
         let weight = (1.0 - average.decay(now)).max(1.0 / f64::from(average.samples));
         average.seconds += (latency - average.seconds) * weight;
         average.updated_at = average.updated_at.max(now);

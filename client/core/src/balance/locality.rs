@@ -41,10 +41,10 @@ pub(crate) struct LocalityWeights {
 // === impl Tier ===
 
 impl Tier {
-    /// Creates a tier starting at index `first`.
+    /// Creates a tier whose endpoints start at index `first` in the group's endpoint list.
     ///
-    /// `schedule` is the previous picker's round-robin schedule, which is reused or replaced if
-    /// `balancing` is round robin.
+    /// `schedule` holds the previous picker's round-robin schedule. If `balancing` is round robin,
+    /// the tier continues that schedule, or replaces it if the endpoints have changed.
     pub(crate) fn new(
         first: usize,
         endpoints: Vec<WeightedItem>,

@@ -29,8 +29,8 @@ const EJECTION_MAX: Duration = Duration::from_secs(300);
 /// returning to an endpoint at the same moment.
 const EJECTION_JITTER: f64 = 0.1;
 
-/// Success rates are only compared when at least this many endpoints in a group have each handled
-/// `RATE_REQUESTS_MIN` requests in the interval.
+/// How many endpoints a group needs before their success rates are compared. Only endpoints that
+/// handled at least `RATE_REQUESTS_MIN` requests in the interval count.
 const RATE_ENDPOINTS_MIN: usize = 5;
 const RATE_REQUESTS_MIN: u32 = 100;
 
@@ -188,9 +188,9 @@ impl OutlierDetector {
                 counters.enter_half_open();
             }
 
-            // The ejected flag lives in the connection's counters, so replacing the connection also
-            // ends an ejection. Once the flag is unset, clear the expiry so that `next_check`
-            // doesn't return a stale time.
+            // Clear the expiry once the endpoint is no longer ejected, so that `next_check` doesn't
+            // return a stale time. Test the counters rather than `should_end`, because replacing a
+            // connection resets its counters and so also ends an ejection.
             if let Some(history) = history
                 && !counters.is_ejected()
             {

@@ -9,11 +9,12 @@ use crate::balance::endpoint::Endpoint;
 use crate::balance::picker::Picker;
 use crate::sticky::{Affinity, Bucket};
 
-/// A request that has failed on two endpoints is retried in another group, provided that the
-/// original group receives at most this share of traffic.
+/// The largest traffic share at which a group hands its repeatedly failing requests to other
+/// groups.
 ///
-/// Switching groups lets requests survive a bad canary early in a rollout. The limit keeps a large
-/// group's retries from overloading a small group.
+/// Once a request has failed on two endpoints, retrying it in another group lets it survive a bad
+/// canary early in a rollout. Groups above this share don't do that, because their retries could
+/// overload a small group.
 const FAILOVER_SHARE_MAX: f64 = 0.5;
 
 /// The group that a request is assigned to while it waits for an endpoint.
@@ -39,8 +40,10 @@ pub struct PickContext {
     pub started: Instant,
     /// The request's bucket, if it's sticky.
     pub bucket: Option<Bucket>,
-    /// False if a retry or hedge went to a different group than the first attempt. These requests
-    /// already had trouble on another release, so counting them would bias canary analysis.
+    /// Whether this attempt goes to the same group as the request's first attempt.
+    ///
+    /// Canary analysis excludes a retry or hedge that switched groups. Its request already had
+    /// trouble on another release, so counting it would bias the comparison.
     pub follows_weights: bool,
 }
 

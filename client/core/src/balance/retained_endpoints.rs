@@ -59,9 +59,9 @@ impl RetainedEndpoints {
                 && !listed.contains(&*instance.id)
                 && is_healthy(instance)
         };
-        // Only retain endpoints from groups that were routable. If the whole service disappears,
-        // every retained endpoint is treated as standby, so an unroutable group would suddenly
-        // start receiving traffic.
+        // Only retain endpoints from groups that were allowed to receive traffic. If the whole
+        // service disappears from the view, the balancer treats all retained endpoints as standby,
+        // so even a rolled-back group's endpoints would start getting requests.
         let is_routable = |group: &&Group| {
             group.state != GroupState::RolledBack
                 && (group.weight > 0 || current.policy.fallback != FallbackPolicy::None)

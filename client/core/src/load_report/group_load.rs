@@ -530,8 +530,8 @@ impl InFlightRequest {
 impl Counts {
     fn add_sample(&mut self, mut sample: ResponseSamples) {
         for entry in &mut self.samples {
-            // Samples that differ only in their count are merged. Copying the count first lets `==`
-            // compare all other fields.
+            // Look for an entry that matches `sample` in every field except the `responses` count.
+            // Copy the entry's count into `sample` so that it doesn't affect `==`.
             sample.responses = entry.responses;
             if *entry == sample {
                 entry.responses += 1;

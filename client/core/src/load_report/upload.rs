@@ -14,8 +14,9 @@ const SERVER_READ_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// A stalled upload is blamed for a delay if stalls took up more than this share of the time.
 const STALL_SHARE_WHILE_STALLED: f64 = 0.5;
 
-/// Once an upload resumes, the request is waiting on the instance, so the upload is only blamed if
-/// earlier stalls took up nearly all of the time.
+/// The fraction of a request's duration that its upload must have spent stalled to be blamed for a
+/// delay, if the upload has since resumed. This is high because the request is now waiting on the
+/// instance.
 const STALL_SHARE_AFTER_RESUMING: f64 = 0.9;
 
 /// The progress of a streamed request body.

@@ -23,8 +23,10 @@ const HANG_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Minimum time that an instance must be unresponsive before a canceled request counts as hung.
 const UNRESPONSIVE_MIN: Duration = Duration::from_millis(100);
 
-/// A suspected long poll can raise the response time baseline up to this limit. The limit is also
-/// used as the baseline until the service's first response.
+/// The longest that a long poll is assumed to take. This caps how far a pending request that looks
+/// like a long poll can raise the response time baseline.
+///
+/// Also serves as the baseline until the service's first response.
 const LONG_POLL_MAX: Duration = Duration::from_secs(30);
 
 /// Minimum number of responses before a group can lower the service's long-poll estimate. A group
@@ -155,9 +157,9 @@ impl HangDetector {
         latencies.merge(&self.previous.latencies);
         let median = latencies.quantile(0.5)?;
 
-        // If the group answered other requests while its oldest request was pending, the oldest may
-        // be a long poll. Treat the time from that request's start to the group's latest response
-        // as a normal wait.
+        // Estimate how long a long poll takes. If the group keeps responding to other requests
+        // while its oldest one is pending, that request may be a long poll rather than hung. The
+        // estimate is how long it had been waiting when the group last responded.
         let oldest = self
             .waiting
             .iter()

@@ -15,18 +15,20 @@ const MISSING_MAX: usize = 8;
 /// Control samples required before comparisons start.
 const SAMPLES_MIN: u32 = 5;
 
-/// The baseline is frozen after this many control samples.
+/// How many control samples the baseline learns from before it's frozen.
 ///
-/// Otherwise, if the control broke later, its error responses would become the baseline, and a
-/// healthy canary would appear to be missing features.
+/// If it kept learning and the control broke later, the control's error responses would become the
+/// baseline, and a healthy canary would appear to be missing features.
 const BASELINE_SAMPLES: u32 = 32;
 
 /// Fraction of control samples that must include a feature for it to be expected.
 const EXPECTED_RATIO: f64 = 0.9;
 
-/// How many consecutive empty lists one release may return while the other release returns items.
-/// If the releases are identical, a streak this long occurs by chance in at most 1 of 1,000
-/// samples.
+/// The number of consecutive empty lists at which a release is reported as missing the list items'
+/// fields.
+///
+/// An empty list only counts while the other release is returning items. If the releases are
+/// identical, a streak this long occurs by chance in at most 1 of 1,000 samples.
 const EMPTY_STREAK_MAX: u32 = 10;
 
 /// Request rates are averaged over a window that is halved whenever it reaches this length.
@@ -78,9 +80,10 @@ struct ReleaseStats {
     /// The number of responses since `window_start`.
     responses: f64,
     window_start: Instant,
-    /// Whether this release's latest sample had list items. If so, the other release's next empty
-    /// list increments that release's `empty_streak` and clears this flag, so each sample counts
-    /// only once.
+    /// Whether this release's latest sample had list items and hasn't been paired yet.
+    ///
+    /// `track_lists` pairs such a sample with the other release's next empty list, and adds one to
+    /// that release's `empty_streak`. It then clears this flag so that the sample counts only once.
     had_items: bool,
     empty_streak: u32,
 }
@@ -126,6 +129,7 @@ impl Sampler {
     }
 
     /// Compares a sample with the baseline, or returns `None` if there are too few control samples.
+    ///
     /// A control sample is compared just like a canary sample, and only then added to the baseline.
     /// An optional feature is therefore reported missing equally often for both releases.
     pub fn compare(
@@ -156,11 +160,11 @@ impl ResponseKind {
         }
     }
 
-    /// Records whether a sample has list items. Returns `true` if the sample is expected to contain
-    /// the fields of list items.
+    /// Records whether a sample has list items, and returns `true` if it should be checked for the
+    /// fields that list items normally have.
     ///
-    /// Each caller decides this for itself, since some callers get far more empty lists than
-    /// others.
+    /// An empty list is exempt until its release's streak reaches [`EMPTY_STREAK_MAX`]. Each
+    /// calling process tracks its own streaks, since some get far more empty lists than others.
     fn track_lists(&mut self, release: Release, features: &Features) -> bool {
         let (stats, other_stats) = match release {
             Release::Control => (&mut self.control, &mut self.canary),

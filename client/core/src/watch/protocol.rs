@@ -316,8 +316,9 @@ impl WatchProtocol {
             return;
         }
 
-        // A different `first_subscriber` means that the watch was dropped and recreated. The new
-        // watch has no view, so unsubscribe here and resubscribe below.
+        // Unsubscribe from services that are no longer watched. Do the same if a watch was dropped
+        // and recreated, which changes its `first_subscriber`. The new watch has no view, and gets
+        // one when we resubscribe below.
         let outbox = &mut self.outbox;
         self.subscribed.retain(|service, state| {
             let watched = subscriptions.get(service);
@@ -390,9 +391,9 @@ impl WatchProtocol {
         let known_cluster = subscriptions.cluster();
         let cluster = welcome.cluster_id;
 
-        // Compare only the cluster IDs, where 0 means unknown and matches anything. A cluster
-        // restored from the known cluster's backup still counts as different, because a removed
-        // replica could have performed the restore.
+        // Check whether the replica belongs to the cluster that we've been using. An ID of 0 means
+        // unknown and matches anything. A cluster restored from our cluster's backup deliberately
+        // doesn't match, because a removed replica could have performed the restore.
         let is_same_cluster = cluster == 0 || known_cluster == 0 || known_cluster == cluster;
         if !is_same_cluster && !self.accepted.other_cluster {
             return Err(DisconnectReason::ClusterMismatch);
@@ -441,8 +442,9 @@ fn hello(caller: &CallerInfo) -> wire::Hello {
 /// Builds a `Subscribe` message for a replica that is expected to belong to `cluster`.
 fn subscribe(watched: &WatchedService, cluster: u64) -> wire::Subscribe {
     let (known_revision, known_checksum, known_digest) = match &watched.state {
-        // A replica sends nothing until it catches up to `known_revision`, so never send it a
-        // revision from another cluster.
+        // Only tell the replica about our view if it came from the same cluster. The replica sends
+        // nothing until it reaches `known_revision`, so another cluster's revision could stall the
+        // watch.
         ViewState::Present {
             view,
             checksum,

@@ -9,13 +9,15 @@ use crate::watch::cluster_mismatch::{CALLER_SEARCH_TIMEOUT, MismatchTracker};
 use crate::watch::protocol::{AcceptedReplicas, DisconnectReason};
 use crate::watch::search::min_search_time;
 
-/// The initial backoff spreads out reconnects after a replica fails. The maximum bounds how long
-/// clients take to notice that the registry is back.
+/// Bounds on the reconnect backoff. The minimum spreads out clients' reconnects after a replica
+/// fails, and the maximum limits how long they take to notice that the registry is back.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// A replica that is shutting down can ask clients to spread their reconnects over a period. This
-/// caps that period, since clients get no updates while they wait.
+/// Maximum reconnect delay after a replica announces that it's shutting down.
+///
+/// The replica can ask its clients to spread their reconnects over a period. Clients cap that
+/// period because they get no updates while they wait.
 const GOING_AWAY_MAX: Duration = Duration::from_secs(5);
 
 /// Reconnection state that persists across watch streams.

@@ -6,8 +6,8 @@ use std::time::Duration;
 /// The smallest cluster that can tolerate losing a replica.
 const REPLICAS_MIN: usize = 3;
 
-/// Enough time for about ten connection attempts. Limiting time rather than attempts puts less load
-/// on slow replicas.
+/// Minimum search time when the endpoint list is short, enough for about ten connection attempts.
+/// It's a duration rather than an attempt count so that slow replicas receive fewer attempts.
 const SEARCH_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// Returns the minimum search time for the given number of endpoints.

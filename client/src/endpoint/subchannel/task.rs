@@ -27,17 +27,19 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3);
 /// A connection counts as healthy if it carried a request or stayed open this long.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// A connection normally counts as healthy once it has carried a request. That rule is suspended
-/// after this many connections without a response, because the server may be refusing every
-/// request.
+/// How many connections in a row may close without a response before we suspect that the server is
+/// refusing every request.
+///
+/// Below this limit, a connection counts as healthy if it carried a request. From then on, it only
+/// counts as healthy if it stayed open long enough to be considered stable.
 const CONNECTS_WITHOUT_RESPONSE_MAX: u32 = 3;
 
 /// How long requests keep waiting for an endpoint whose connection attempts time out. Unlike a
 /// refusal, a timeout may just mean that the instance is paused or overloaded. Matches gRPC.
 const SLOW_CONNECT_GRACE: Duration = Duration::from_secs(20);
 
-/// If a server has requests in flight but sends nothing for this long, we open a new connection to
-/// check whether the server is hung. The interval between probes then doubles, up to
+/// How long a server with requests in flight may stay silent before we open a new connection to
+/// check whether it's hung. The interval between these probes then doubles, up to
 /// `PROBE_INTERVAL_SECONDS_MAX`.
 const PROBE_AFTER_SECONDS: u32 = 5;
 const PROBE_INTERVAL_SECONDS_MAX: u32 = 60;
@@ -207,6 +209,7 @@ impl Subchannel {
 
     /// Aborts the connections if the server process hangs. TCP can't detect a hang, because the
     /// server's kernel still responds. Never returns.
+    ///
     /// Silence is measured in ticks rather than elapsed time, so pausing this process doesn't make
     /// the server look hung.
     async fn detect_hangs(&self) {

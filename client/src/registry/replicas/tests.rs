@@ -178,7 +178,7 @@ async fn unresponsive_replica_does_not_extend_the_next_replicas_timeout() {
     let usual = Duration::from_secs(1);
     let seconds_until_failover = async || {
         let (connection, started) = (replicas.channel().0, Instant::now());
-        let attempt = replicas.attempt::<()>(usual, Duration::MAX, std::future::pending());
+        let attempt = replicas.await_response::<()>(usual, Duration::MAX, std::future::pending());
         attempt.await.unwrap_err();
         replicas.fail_over(connection);
         started.elapsed().as_secs()
@@ -186,7 +186,7 @@ async fn unresponsive_replica_does_not_extend_the_next_replicas_timeout() {
     for expected in [1, 1, 4, 5] {
         assert_eq!(seconds_until_failover().await, expected);
     }
-    let responded = replicas.attempt(usual, Duration::MAX, async { Ok(()) });
+    let responded = replicas.await_response(usual, Duration::MAX, async { Ok(()) });
     responded.await.unwrap();
     for expected in [1, 1] {
         assert_eq!(seconds_until_failover().await, expected);

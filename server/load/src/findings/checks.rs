@@ -3,12 +3,13 @@
 use trimtab_registry::instance::Status;
 use trimtab_registry::name::GroupName;
 
-use super::requests::{RequestWindow, ServiceRates, client_faults};
+use super::requests::{RequestWindow, ServiceRates, client_fault_rate};
 use super::{Finding, Subject};
 use crate::load::Load;
 use crate::outliers::OutlierAnalysis;
 use crate::rate::{
-    ALPHA, FAILURES_MIN, Fault, Rate, is_within_noise, median_if_much_faster, slow_estimate,
+    ALPHA, FAILURES_MIN, Fault, Rate, estimate_if_much_slower, is_within_noise,
+    median_if_much_faster,
 };
 
 /// Service-wide error rate that produces a finding even with no other release to compare against.
@@ -34,8 +35,8 @@ impl RequestWindow<'_> {
     /// alarm could hide a more severe service-wide alarm as an outage got worse.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = self.comparison_findings();
-        findings.extend(self.check_per_identity(Fault::Failure, |requests| {
-            requests.service_error_finding().into_iter().collect()
+        findings.extend(self.check_per_identity(Fault::Failure, |window| {
+            window.service_error_finding().into_iter().collect()
         }));
         findings
     }
@@ -45,10 +46,12 @@ impl RequestWindow<'_> {
         let mut findings = Vec::new();
         for fault in Fault::ALL {
             let outlier_analysis = self.outlier_analysis(fault);
-            findings.extend(self.check_per_identity(fault, |requests| {
-                requests
+            findings.extend(self.check_per_identity(fault, |window| {
+                window
                     .evaluated_releases()
-                    .filter_map(|release| requests.fault_rate_finding(release, &outlier_analysis))
+                    .filter_map(|(group, load)| {
+                        window.fault_rate_finding(group, load, &outlier_analysis)
+                    })
                     .collect()
             }));
             findings.extend(self.outlier_findings(&outlier_analysis));
@@ -83,7 +86,8 @@ impl RequestWindow<'_> {
     /// Reports a release whose fault rate, excluding outliers, is significantly above another's.
     fn fault_rate_finding(
         &self,
-        (group, load): (&GroupName, &Load),
+        group: &GroupName,
+        load: &Load,
         outlier_analysis: &OutlierAnalysis<'_>,
     ) -> Option<Finding> {
         let fault = outlier_analysis.fault;
@@ -98,7 +102,7 @@ impl RequestWindow<'_> {
         let others = self
             .other_releases(group)
             .filter(|(other, _)| is_compared(other));
-        let (better, better_rate) = outlier_analysis.significantly_better((group, load), others)?;
+        let (better, better_rate) = outlier_analysis.significantly_better(group, load, others)?;
         let rate = outlier_analysis.rate(group, load);
         let mut message = format!(
             "{group} has {} of {} across {} requests, compared with {} for {better}",
@@ -141,17 +145,17 @@ impl RequestWindow<'_> {
 
     /// Reports statistically significant outliers that are still ready.
     fn outlier_findings(&self, outlier_analysis: &OutlierAnalysis<'_>) -> Vec<Finding> {
-        let ready = outlier_analysis.outliers.iter().filter(|outlier| {
+        let ready_outliers = outlier_analysis.outliers.iter().filter(|outlier| {
             let instance = self.view.instances.get(&outlier.id);
             let is_ready = instance.is_some_and(|instance| instance.status() == Status::Ready);
             is_ready && outlier.p_value < OUTLIER_ALPHA
         });
         // Long windows still contain traffic to rolled-back releases, whose outliers no longer
         // matter.
-        let current =
-            ready.filter(|outlier| !self.is_long || self.scope.evaluated.contains(outlier.group));
+        let relevant_outliers = ready_outliers
+            .filter(|outlier| !self.is_long || self.scope.evaluated.contains(outlier.group));
 
-        let findings = current.map(|outlier| {
+        let findings = relevant_outliers.map(|outlier| {
             let message = format!(
                 "instance {} accounts for {} of the {} {} to {}",
                 outlier.id,
@@ -176,15 +180,18 @@ impl RequestWindow<'_> {
     /// pages, which lowers the success rate without reducing the number of successes.
     fn success_rate_finding(&self, group: &GroupName, load: &Load) -> Option<Finding> {
         let before = self.before_switch_to(group)?;
-        let current = client_faults(load);
-        let baseline = client_faults(&before.load);
-        let [success_rate, baseline_success_rate] =
-            [current, baseline].map(|rate| 1.0 - rate.fraction());
-        let expected_successes = baseline_success_rate * before.rate * self.length.as_secs_f64();
+        let current = client_fault_rate(load);
+        let baseline = client_fault_rate(&before.load);
+        let success_rate = 1.0 - current.fraction();
+        let baseline_success_rate = 1.0 - baseline.fraction();
+        let expected_successes =
+            baseline_success_rate * before.requests_per_second * self.length.as_secs_f64();
 
+        let has_rate_halved = success_rate < baseline_success_rate / 2.0;
+        let has_count_halved = (load.successes() as f64) < expected_successes / 2.0;
         let has_collapsed = current.faults >= FAILURES_MIN
-            && success_rate < baseline_success_rate / 2.0
-            && (load.successes() as f64) < expected_successes / 2.0
+            && has_rate_halved
+            && has_count_halved
             && current.p_value_above(baseline) < ALPHA;
         if !has_collapsed {
             return None;
@@ -252,7 +259,7 @@ impl RequestWindow<'_> {
             return None;
         }
 
-        let estimate = slow_estimate(load, baseline)?;
+        let estimate = estimate_if_much_slower(load, baseline)?;
         Some(format!(
             "{group} is slow or has many open streams: in-flight requests suggest a latency of \
              {estimate:.1?}, over 10 times that of {baseline_name}"
@@ -296,9 +303,11 @@ impl RequestWindow<'_> {
 
     /// Returns the release with 100% of the weight, provided it served all traffic in this window.
     pub(super) fn only_release(&self) -> Option<GroupName> {
-        let only = self.view.route.weights.only()?;
+        let release = self.view.route.weights.only()?;
         let target_groups: Vec<_> = self.routed_groups().map(|(group, _)| group).collect();
-        (target_groups == [only] && self.service_rates().no_instance == 0).then(|| only.clone())
+        let served_all_traffic =
+            target_groups == [release] && self.service_rates().no_instance == 0;
+        served_all_traffic.then(|| release.clone())
     }
 }
 

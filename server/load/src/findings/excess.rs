@@ -5,7 +5,7 @@ use std::time::Duration;
 use trimtab_registry::name::{GroupName, InstanceId};
 
 use super::checks::{ERROR_RATE_THRESHOLD, NORMAL_ERROR_RATE_MAX};
-use super::requests::{RequestWindow, ServiceRates, client_faults};
+use super::requests::{RequestWindow, ServiceRates, client_fault_rate};
 use super::{Finding, Subject};
 use crate::outliers::OutlierAnalysis;
 use crate::rate::{
@@ -33,12 +33,16 @@ impl Excess {
     }
 
     pub(super) fn is_significantly_below(self) -> bool {
-        self.is_below()
-            && self.threshold.is_some_and(|threshold| {
-                threshold >= 1.0
-                    || chernoff_bound(self.rate.faults, self.rate.requests, threshold)
-                        < RECOVERY_ALPHA
-            })
+        let Some(threshold) = self.threshold else {
+            return false;
+        };
+        if !self.is_below() {
+            return false;
+        }
+
+        // The Chernoff bound only applies to thresholds below 100%.
+        threshold >= 1.0
+            || chernoff_bound(self.rate.faults, self.rate.requests, threshold) < RECOVERY_ALPHA
     }
 }
 
@@ -56,10 +60,11 @@ impl RequestWindow<'_> {
                 }
             }
             Subject::Successes(group) => Excess {
-                rate: client_faults(&self.load_for(group)),
+                rate: client_fault_rate(&self.load_for(group)),
+                // The success rate has halved when the fault rate is halfway to 100%.
                 threshold: self
                     .before_switch_to(group)
-                    .map(|before| client_faults(&before.load).fraction().midpoint(1.0)),
+                    .map(|before| client_fault_rate(&before.load).fraction().midpoint(1.0)),
             },
             Subject::Latency(group) => self.latency_excess(group),
             Subject::Instance(group, id, fault) => self.instance_excess(group, id, *fault),
@@ -161,18 +166,11 @@ impl RequestWindow<'_> {
             .min_by_key(|(_, median)| *median)
     }
 
-    /// Builds the finding for a subject that hasn't recovered yet.
-    ///
-    /// `when` is the message suffix describing the window in which `excess` was measured.
-    pub(super) fn unrecovered_finding(
-        &self,
-        subject: Subject,
-        excess: Excess,
-        when: &str,
-    ) -> Finding {
-        let percent = excess.rate.percent();
-        let requests = excess.rate.requests;
-        let summary = match &subject {
+    /// Formats the measured `rate` of `subject` for a finding's message.
+    fn describe_rate(&self, subject: &Subject, rate: Rate) -> String {
+        let percent = rate.percent();
+        let requests = rate.requests;
+        match subject {
             Subject::Service => {
                 format!(
                     "{percent} of {requests} requests to {} failed",
@@ -192,8 +190,20 @@ impl RequestWindow<'_> {
             Subject::Latency(group) => {
                 format!("{percent} of {requests} requests to {group} were slow")
             }
-        };
-        let threshold = 100.0 * excess.threshold.unwrap_or_default();
+        }
+    }
+
+    /// Builds the finding for a subject that hasn't recovered yet.
+    ///
+    /// `window_suffix` describes the window in which `excess` was measured.
+    pub(super) fn unrecovered_finding(
+        &self,
+        subject: Subject,
+        excess: Excess,
+        window_suffix: &str,
+    ) -> Finding {
+        let summary = self.describe_rate(&subject, excess.rate);
+        let threshold_percent = 100.0 * excess.threshold.unwrap_or_default();
 
         let (better, suspect) = match &subject {
             Subject::Service | Subject::Instance(..) => (None, None),
@@ -208,15 +218,16 @@ impl RequestWindow<'_> {
                 (better, self.before_switch_to(group).map(|_| group.clone()))
             }
         };
-        let only_release = match subject {
-            Subject::Service => self.only_release(),
-            _ => None,
+        let only_release = if subject == Subject::Service {
+            self.only_release()
+        } else {
+            None
         };
 
         Finding {
-            message: format!("{summary}{when}"),
+            message: format!("{summary}{window_suffix}"),
             details: vec![format!(
-                "The rate isn't significantly below {threshold:.1}% yet"
+                "The rate isn't significantly below {threshold_percent:.1}% yet"
             )],
             only_release,
             better: better.cloned(),

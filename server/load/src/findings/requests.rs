@@ -89,9 +89,9 @@ impl<'a> RequestWindow<'a> {
         &self,
         group: &GroupName,
     ) -> impl Iterator<Item = (&'a GroupName, &'a Load)> {
-        let allowed = self.scope.compared_with.as_ref();
+        let compared_with = self.scope.compared_with.as_ref();
         self.groups().filter(move |(other, _)| {
-            *other != group && allowed.is_none_or(|allowed| allowed.contains(other))
+            *other != group && compared_with.is_none_or(|groups| groups.contains(other))
         })
     }
 
@@ -116,8 +116,8 @@ impl<'a> RequestWindow<'a> {
 
     /// Returns the pre-switch traffic, if `group` now has 100% of the weight.
     pub(super) fn before_switch_to(&self, group: &GroupName) -> Option<&'a BeforeSwitch> {
-        let has_all_requests = self.view.route.weights.only() == Some(group);
-        if has_all_requests {
+        let has_all_weight = self.view.route.weights.only() == Some(group);
+        if has_all_weight {
             self.before_switch
         } else {
             None
@@ -177,7 +177,7 @@ fn is_in_route(view: &ServiceView, group: &GroupName) -> bool {
 }
 
 /// Returns the rate of client errors and redirects among requests that didn't fail.
-pub(super) fn client_faults(load: &Load) -> Rate {
+pub(super) fn client_fault_rate(load: &Load) -> Rate {
     Rate {
         requests: load.successes().saturating_add(load.client_faults()),
         faults: load.client_faults(),

@@ -65,8 +65,8 @@ impl SoloTracker {
 
             // Even if the peers resumed serving during this period, the instance may have been solo
             // for part of it, so extend its streak to the end of the period.
-            let earlier = self.streaks.remove(group);
-            if let Some(streak) = &earlier {
+            let previous = self.streaks.remove(group);
+            if let Some(streak) = &previous {
                 self.set_streak_end(streak, end);
             }
 
@@ -74,8 +74,8 @@ impl SoloTracker {
             else {
                 continue;
             };
-            if let Some(earlier) = earlier.filter(|earlier| earlier.id == streak.id) {
-                streak.faults = streak.faults.saturating_add(earlier.faults);
+            if let Some(previous) = previous.filter(|previous| previous.id == streak.id) {
+                streak.faults = streak.faults.saturating_add(previous.faults);
             } else if streak.faults == 0 || !had_peers(group, &streak.id) {
                 continue;
             }
@@ -116,21 +116,21 @@ impl Streak {
         end: Timestamp,
     ) -> Option<Self> {
         let instances = load.instances.get(group)?;
-        let (id, busiest) = instances.iter().max_by_key(|(_, load)| load.requests)?;
-        let rate = Fault::Unsuccessful.rate(busiest);
-        let others: Rate = instances
+        let (id, instance_load) = instances.iter().max_by_key(|(_, load)| load.requests)?;
+        let rate = Fault::Unsuccessful.rate(instance_load);
+        let peer_rate: Rate = instances
             .iter()
-            .filter(|(other, _)| *other != id)
+            .filter(|(peer_id, _)| *peer_id != id)
             .map(|(_, load)| Fault::Unsuccessful.rate(load))
             .sum();
-        let attributed = rate.merge(others);
+        let attributed = rate.merge(peer_rate);
 
         // With least-loaded balancing, an instance that fails fast can attract most of the traffic.
         // Such an instance isn't solo if its peers still serve enough requests to show a
         // significantly lower fault rate.
         let is_solo = unattributed_requests(attributed, requests) == 0.0
             && rate.requests as f64 >= SOLO_FRACTION_MIN * attributed.requests as f64
-            && !rate.is_significantly_above(others);
+            && !rate.is_significantly_above(peer_rate);
         is_solo.then(|| Self {
             id: id.clone(),
             faults: rate.faults,

@@ -63,52 +63,52 @@ pub enum Peer {
 #[rustfmt::skip]
 pub(super) static REQUEST_SERIES: [RequestSeries; 13] = [
     // Spring Boot
-    served("http_server_requests_seconds_count", "http_server_requests_seconds_sum"),
+    request_series("http_server_requests_seconds_count", "http_server_requests_seconds_sum"),
     // OpenTelemetry HTTP, and its Node.js variant
-    served("http_server_request_duration_seconds_count", "http_server_request_duration_seconds_sum"),
-    served("http_server_request_duration_count", "http_server_request_duration_sum"),
+    request_series("http_server_request_duration_seconds_count", "http_server_request_duration_seconds_sum"),
+    request_series("http_server_request_duration_count", "http_server_request_duration_sum"),
     // OpenTelemetry's older name, which is the default in Python
-    served("http_server_duration_milliseconds_count", "http_server_duration_milliseconds_sum"),
+    request_series("http_server_duration_milliseconds_count", "http_server_duration_milliseconds_sum"),
     // prometheus-flask-exporter; django-prometheus; aiohttp-prometheus-exporter; tornado-prometheus
-    served("flask_http_request_duration_seconds_count", "flask_http_request_duration_seconds_sum"),
-    served("django_http_responses_total_by_status_view_method_total", "django_http_requests_latency_seconds_by_view_method_sum"),
-    served("aiohttp_request_duration_seconds_count", "aiohttp_request_duration_seconds_sum"),
-    served("tornado_http_requests_total", "tornado_http_request_duration_seconds_sum"),
+    request_series("flask_http_request_duration_seconds_count", "flask_http_request_duration_seconds_sum"),
+    request_series("django_http_responses_total_by_status_view_method_total", "django_http_requests_latency_seconds_by_view_method_sum"),
+    request_series("aiohttp_request_duration_seconds_count", "aiohttp_request_duration_seconds_sum"),
+    request_series("tornado_http_requests_total", "tornado_http_request_duration_seconds_sum"),
     // gRPC's own plugin; otelgrpc; go-grpc-prometheus
-    served("grpc_server_call_duration_seconds_count", "grpc_server_call_duration_seconds_sum"),
-    served("rpc_server_call_duration_seconds_count", "rpc_server_call_duration_seconds_sum"),
-    served("grpc_server_handled_total", "grpc_server_handling_seconds_sum"),
+    request_series("grpc_server_call_duration_seconds_count", "grpc_server_call_duration_seconds_sum"),
+    request_series("rpc_server_call_duration_seconds_count", "rpc_server_call_duration_seconds_sum"),
+    request_series("grpc_server_handled_total", "grpc_server_handling_seconds_sum"),
     // FastAPI's instrumentator and promhttp; express-prom-bundle and prometheus-net
-    served("http_requests_total", "http_request_duration_seconds_sum"),
-    served("http_request_duration_seconds_count", "http_request_duration_seconds_sum"),
+    request_series("http_requests_total", "http_request_duration_seconds_sum"),
+    request_series("http_request_duration_seconds_count", "http_request_duration_seconds_sum"),
 ];
 
 /// Recognized series for all other metrics.
 ///
 /// Series for the same metric may overlap, so the largest value is used rather than their sum.
 #[rustfmt::skip]
-pub(super) static METRICS: &[MetricSeries] = &[
-    series("process_cpu_seconds_total", Cpu, 1.0),
-    series("process_cpu_time_ns_total", Cpu, 1e-9),
-    series("jvm_compilation_time_ms_total", Compiler, 1e-3),
-    series("process_start_time_seconds", StartTime, 1.0),
-    series("process_open_fds", Files, 1.0),
-    series("process_files_open_files", Files, 1.0),
-    series("go_goroutines", Threads, 1.0),
-    series("jvm_threads_live_threads", Threads, 1.0),
-    series("process_resident_memory_bytes", Memory, 1.0),
-    series("http_client_requests_seconds_count", Outgoing(Http), 1.0),
-    series("http_client_request_duration_seconds_count", Outgoing(Http), 1.0),
-    series("http_client_request_duration_count", Outgoing(Http), 1.0),
-    series("http_client_duration_milliseconds_count", Outgoing(Http), 1.0),
-    series("grpc_client_attempt_duration_seconds_count", Outgoing(Grpc), 1.0),
-    series("lettuce_seconds_count", Outgoing(Redis), 1.0),
+pub(super) static METRIC_SERIES: &[MetricSeries] = &[
+    metric_series("process_cpu_seconds_total", Cpu, 1.0),
+    metric_series("process_cpu_time_ns_total", Cpu, 1e-9),
+    metric_series("jvm_compilation_time_ms_total", Compiler, 1e-3),
+    metric_series("process_start_time_seconds", StartTime, 1.0),
+    metric_series("process_open_fds", Files, 1.0),
+    metric_series("process_files_open_files", Files, 1.0),
+    metric_series("go_goroutines", Threads, 1.0),
+    metric_series("jvm_threads_live_threads", Threads, 1.0),
+    metric_series("process_resident_memory_bytes", Memory, 1.0),
+    metric_series("http_client_requests_seconds_count", Outgoing(Http), 1.0),
+    metric_series("http_client_request_duration_seconds_count", Outgoing(Http), 1.0),
+    metric_series("http_client_request_duration_count", Outgoing(Http), 1.0),
+    metric_series("http_client_duration_milliseconds_count", Outgoing(Http), 1.0),
+    metric_series("grpc_client_attempt_duration_seconds_count", Outgoing(Grpc), 1.0),
+    metric_series("lettuce_seconds_count", Outgoing(Redis), 1.0),
     // HikariCP counts borrowed connections, not queries.
-    series("hikaricp_connections_usage_seconds_count", Outgoing(Sql), 1.0),
+    metric_series("hikaricp_connections_usage_seconds_count", Outgoing(Sql), 1.0),
 ];
 
 /// Label names for a request's route. In this list and those below, the first label present wins.
-pub(super) const ROUTE: &[&str] = &[
+pub(super) const ROUTE_LABELS: &[&str] = &[
     "uri",
     "http_route",
     "route",
@@ -120,9 +120,9 @@ pub(super) const ROUTE: &[&str] = &[
     "path_template",
     "view",
 ];
-pub(super) const HTTP_METHOD: &[&str] = &["method", "http_request_method", "http_method"];
-pub(super) const GRPC_METHOD: &[&str] = &["grpc_method", "rpc_method"];
-pub(super) const STATUS: &[&str] = &[
+pub(super) const HTTP_METHOD_LABELS: &[&str] = &["method", "http_request_method", "http_method"];
+pub(super) const GRPC_METHOD_LABELS: &[&str] = &["grpc_method", "rpc_method"];
+pub(super) const STATUS_LABELS: &[&str] = &[
     "status",
     "http_response_status_code",
     "http_status_code",
@@ -133,11 +133,11 @@ pub(super) const STATUS: &[&str] = &[
     "rpc_response_status_code",
 ];
 
-const fn served(count: &'static str, sum: &'static str) -> RequestSeries {
+const fn request_series(count: &'static str, sum: &'static str) -> RequestSeries {
     RequestSeries { count, sum }
 }
 
-const fn series(name: &'static str, metric: Metric, factor: f64) -> MetricSeries {
+const fn metric_series(name: &'static str, metric: Metric, factor: f64) -> MetricSeries {
     MetricSeries {
         name,
         metric,
@@ -146,6 +146,7 @@ const fn series(name: &'static str, metric: Metric, factor: f64) -> MetricSeries
 }
 
 impl RequestSeries {
+    /// Returns whether the series counts RPCs. Exporters prefix those with `grpc_` or `rpc_`.
     pub(super) fn is_grpc(&self) -> bool {
         self.count.contains("rpc_")
     }
@@ -176,7 +177,7 @@ impl Metric {
 
     /// Returns the names of the series that supply this metric.
     pub fn series(self) -> impl Iterator<Item = &'static str> {
-        METRICS
+        METRIC_SERIES
             .iter()
             .filter(move |series| series.metric == self)
             .map(|series| series.name)

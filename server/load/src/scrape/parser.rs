@@ -10,13 +10,14 @@ use trimtab_proto::requests::{Outcome, Status, method};
 
 use super::error::ScrapeError;
 use super::names::{
-    GRPC_METHOD, HTTP_METHOD, METRICS, Metric, Peer, REQUEST_SERIES, ROUTE, RequestSeries, STATUS,
+    GRPC_METHOD_LABELS, HTTP_METHOD_LABELS, METRIC_SERIES, Metric, Peer, REQUEST_SERIES,
+    ROUTE_LABELS, RequestSeries, STATUS_LABELS,
 };
 use super::series::{Labels, Selector, split_name};
 use super::{Scrape, SumKey, probes};
 use crate::table::{Row, Sums};
 
-const BYTES_MAX: usize = 16 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// Length at which lines are truncated.
 const LINE_BYTES_MAX: usize = 16 << 10;
@@ -28,10 +29,11 @@ const LINE_BYTES_MAX: usize = 16 << 10;
 const LABELS_BYTES_MAX: usize = 15 << 10;
 
 /// Maximum number of routes kept per protocol.
-///
-/// Scanners can request any number of paths, so routes first seen with a 404 are only admitted up
-/// to half this limit.
 pub const ROUTES_MAX: usize = 100;
+
+/// Route count at which routes first seen with a 404 are no longer admitted. Scanners can request
+/// any number of paths, so this leaves room for real routes.
+const UNKNOWN_ROUTES_MAX: usize = ROUTES_MAX / 2;
 
 /// Largest valid sample value. Real counters never reach it, and it keeps sums finite.
 const VALUE_MAX: f64 = 1e19;
@@ -44,9 +46,9 @@ const NO_SERIES_NAME: &str = "";
 pub struct Parser {
     probes: Vec<String>,
     counters: Vec<Selector>,
-    bytes: usize,
+    bytes_read: usize,
     /// The incomplete line left over from the previous chunk.
-    line: Vec<u8>,
+    partial_line: Vec<u8>,
     /// Served requests, keyed by index into `REQUEST_SERIES`.
     served: BTreeMap<usize, Scrape>,
     /// Sums by metric and series name. Series are kept separate because they may overlap.
@@ -77,20 +79,21 @@ impl Parser {
     ///
     /// Returns an error if the response exceeds 16 MiB.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), ScrapeError> {
-        self.bytes += bytes.len();
-        if self.bytes > BYTES_MAX {
+        self.bytes_read += bytes.len();
+        if self.bytes_read > RESPONSE_BYTES_MAX {
             return Err(ScrapeError::TooLarge);
         }
 
-        let mut line = mem::take(&mut self.line);
+        let mut line = mem::take(&mut self.partial_line);
         for chunk in bytes.split_inclusive(|byte| *byte == b'\n') {
-            line.extend_from_slice(&chunk[..chunk.len().min(LINE_BYTES_MAX - line.len())]);
+            let room = LINE_BYTES_MAX - line.len();
+            line.extend_from_slice(&chunk[..chunk.len().min(room)]);
             if chunk.ends_with(b"\n") {
                 self.read_line(&line);
                 line.clear();
             }
         }
-        self.line = line;
+        self.partial_line = line;
         Ok(())
     }
 
@@ -100,7 +103,7 @@ impl Parser {
     ///
     /// Returns an error if no recognized series had a valid value.
     pub fn finish(mut self) -> Result<Scrape, ScrapeError> {
-        let line = mem::take(&mut self.line);
+        let line = mem::take(&mut self.partial_line);
         self.read_line(&line);
 
         let scrapes = self
@@ -148,7 +151,7 @@ impl Parser {
             }
         }
 
-        if let Some(series) = METRICS.iter().find(|series| series.name == name)
+        if let Some(series) = METRIC_SERIES.iter().find(|series| series.name == name)
             && let Some((labels, value)) = parse_sample(rest)
         {
             let value = value.map(|value| value * series.factor);
@@ -162,13 +165,13 @@ impl Parser {
                 // Add 0 if the labels don't match, to record that the counter exists.
                 let matches = self.counters[index].matches(&labels);
                 let value = if matches { value } else { Some(0.0) };
-                self.add(Metric::Named(index), NO_SERIES_NAME, value);
+                self.add_to_sum(Metric::Named(index), NO_SERIES_NAME, value);
             }
         }
     }
 
     /// Adds `value` to a metric's sum, or records an invalid value if it's `None`.
-    fn add(&mut self, metric: Metric, name: &'static str, value: Option<f64>) {
+    fn add_to_sum(&mut self, metric: Metric, name: &'static str, value: Option<f64>) {
         match value {
             Some(value) => *self.metrics.entry((metric, name)).or_default() += value,
             None => {
@@ -180,6 +183,7 @@ impl Parser {
         }
     }
 
+    /// Adds a line to its metric. For outgoing requests, also updates [`Metric::Failed`].
     fn add_metric(
         &mut self,
         metric: Metric,
@@ -187,7 +191,7 @@ impl Parser {
         labels: &Labels<'_>,
         value: Option<f64>,
     ) {
-        self.add(metric, name, value);
+        self.add_to_sum(metric, name, value);
         if let Metric::Outgoing(peer) = metric {
             let has_failed = match peer {
                 // Requests that got no response have a missing or unrecognized status.
@@ -200,10 +204,11 @@ impl Parser {
                 Peer::Sql => return,
             };
             let failed = value.map(|value| if has_failed { value } else { 0.0 });
-            self.add(Metric::Failed(peer), name, failed);
+            self.add_to_sum(Metric::Failed(peer), name, failed);
         }
     }
 
+    /// Adds a line of `REQUEST_SERIES[index]` to the row for its route and status.
     fn add_served(
         &mut self,
         index: usize,
@@ -219,7 +224,7 @@ impl Parser {
         let has_label = |names: &[&str]| labels.first(names).is_some();
         let status = match recognized_status {
             Some(status) => status,
-            None if has_label(STATUS) || has_label(&["error_type"]) => Status::ERROR,
+            None if has_label(STATUS_LABELS) || has_label(&["error_type"]) => Status::ERROR,
             // Skip series without a status label, because all of their requests would look
             // successful. Keep latency sums that are exported separately from the request counter,
             // since those never have a status label.
@@ -241,11 +246,12 @@ impl Parser {
             return;
         };
         let limit = if status.is_unknown_method() {
-            ROUTES_MAX / 2
+            UNKNOWN_ROUTES_MAX
         } else {
             ROUTES_MAX
         };
-        if scrape.requests.rows_for(&route).is_empty() && scrape.requests.methods().len() >= limit {
+        let is_new_route = scrape.requests.rows_for(&route).is_empty();
+        if is_new_route && scrape.requests.methods().len() >= limit {
             route = method::OTHER.to_owned();
             scrape.has_overflow = true;
         }
@@ -305,8 +311,8 @@ fn parse_sample(text: &str) -> Option<(Labels<'_>, Option<f64>)> {
 }
 
 fn parse_status(labels: &Labels<'_>) -> Option<Status> {
-    let label = labels.first(STATUS)?;
-    let is_grpc = labels.first(GRPC_METHOD).is_some();
+    let label = labels.first(STATUS_LABELS)?;
+    let is_grpc = labels.first(GRPC_METHOD_LABELS).is_some();
     match label.parse() {
         Ok(code) if is_grpc => Some(Status::grpc(code)),
         _ => Status::from_label(label),
@@ -317,8 +323,8 @@ fn parse_status(labels: &Labels<'_>) -> Option<Status> {
 fn parse_route(labels: &Labels<'_>, probes: &[String]) -> Option<String> {
     let path = match (
         labels.first(&["grpc_service"]),
-        labels.first(GRPC_METHOD),
-        labels.first(ROUTE),
+        labels.first(GRPC_METHOD_LABELS),
+        labels.first(ROUTE_LABELS),
     ) {
         (Some(service), Some(method), _) => format!("/{service}/{method}"),
         (None, Some(method), _) if method.contains('/') => format!("/{method}"),
@@ -330,7 +336,7 @@ fn parse_route(labels: &Labels<'_>, probes: &[String]) -> Option<String> {
     }
 
     let verb = labels
-        .first(HTTP_METHOD)
+        .first(HTTP_METHOD_LABELS)
         .map(|verb| verb.to_ascii_uppercase() + " ");
     Some(method::sanitize(&(verb.unwrap_or_default() + &path)))
 }

@@ -7,7 +7,7 @@ use trimtab_proto::requests::method::OTHER;
 use crate::rate::significantly_exceeds;
 use crate::table::{Sums, Table};
 
-const PATHS: [&str; 11] = [
+const PROBE_PATHS: [&str; 11] = [
     "/metrics",
     "/prometheus-django-metrics",
     "/health",
@@ -20,7 +20,7 @@ const PATHS: [&str; 11] = [
     "/ping",
     "/actuator",
 ];
-const PREFIXES: [&str; 2] = ["/actuator/", "/grpc.health."];
+const PROBE_PREFIXES: [&str; 2] = ["/actuator/", "/grpc.health."];
 
 /// Assumed maximum probe rate per instance on `/` and "other", where probes can't be identified.
 const UNATTRIBUTED_PER_SECOND: f64 = 2.0;
@@ -32,8 +32,10 @@ const ATTRIBUTED_PER_SECOND: f64 = 0.2;
 /// `/` never matches, because it also receives real traffic.
 pub(super) fn is_probe(route: &str, probe_paths: &[String]) -> bool {
     let matches = |route: &str| {
-        PATHS.contains(&route)
-            || PREFIXES.iter().any(|prefix| route.starts_with(prefix))
+        PROBE_PATHS.contains(&route)
+            || PROBE_PREFIXES
+                .iter()
+                .any(|prefix| route.starts_with(prefix))
             || (route != "/" && probe_paths.iter().any(|path| path == route))
     };
     let is_handler_name = !route.starts_with('/');
@@ -52,22 +54,22 @@ fn guess_path(name: &str) -> String {
 
 /// Returns whether unidentified probes could account for most of `requests`.
 ///
-/// `seconds` is the time covered by the scrapes, summed over all instances.
-pub fn may_be_mostly_probes(requests: &Table, seconds: f64) -> bool {
+/// `instance_seconds` is the time covered by the scrapes, summed over all instances.
+pub fn may_be_mostly_probes(requests: &Table, instance_seconds: f64) -> bool {
     let unattributed = unattributed_requests(requests);
     unattributed > requests.requests() as f64 / 2.0
-        && !significantly_exceeds(unattributed, UNATTRIBUTED_PER_SECOND * seconds)
+        && !significantly_exceeds(unattributed, UNATTRIBUTED_PER_SECOND * instance_seconds)
 }
 
 /// Returns the request count minus the assumed number of probes, or 0 if the difference isn't
 /// statistically significant.
-pub fn non_probe_requests(requests: &Table, seconds: f64) -> f64 {
+pub fn non_probe_requests(requests: &Table, instance_seconds: f64) -> f64 {
     let unattributed = unattributed_requests(requests);
     let attributed = requests.requests() as f64 - unattributed;
 
     let counts_and_probes = [
-        (unattributed, UNATTRIBUTED_PER_SECOND * seconds),
-        (attributed, ATTRIBUTED_PER_SECOND * seconds),
+        (unattributed, UNATTRIBUTED_PER_SECOND * instance_seconds),
+        (attributed, ATTRIBUTED_PER_SECOND * instance_seconds),
     ];
     counts_and_probes
         .into_iter()
@@ -77,7 +79,7 @@ pub fn non_probe_requests(requests: &Table, seconds: f64) -> f64 {
 }
 
 /// Formats up to three of the busiest routes, such as "GET /cart (12), other (3)".
-pub fn busiest(requests: &Table) -> String {
+pub fn format_busiest_routes(requests: &Table) -> String {
     let mut routes: Vec<_> = requests
         .methods()
         .map(|(route, rows)| (route, rows.iter().sum::<Sums>().requests))
@@ -92,6 +94,7 @@ pub fn busiest(requests: &Table) -> String {
     busiest.join(", ")
 }
 
+/// Counts successful requests to the routes on which probes look the same as real traffic.
 fn unattributed_requests(requests: &Table) -> f64 {
     let rows = [OTHER, "/", "GET /"]
         .into_iter()

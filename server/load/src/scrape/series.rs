@@ -30,6 +30,16 @@ pub(super) fn split_name(text: &str) -> (&str, &str) {
     text.split_at(end.unwrap_or(text.len()))
 }
 
+/// Returns the byte offset of the first unescaped double quote.
+fn find_closing_quote(text: &str) -> Option<usize> {
+    let mut is_escaped = false;
+    text.bytes().position(|byte| {
+        let is_closing_quote = byte == b'"' && !is_escaped;
+        is_escaped = byte == b'\\' && !is_escaped;
+        is_closing_quote
+    })
+}
+
 impl<'a> Labels<'a> {
     /// Parses an optional leading label set, and returns it with the remaining text.
     pub(super) fn parse(text: &'a str) -> Option<(Labels<'a>, &'a str)> {
@@ -44,19 +54,14 @@ impl<'a> Labels<'a> {
                 return Some((labels, rest));
             }
 
-            let (name, quoted) = split_name(rest);
-            let value = quoted
+            let (name, after_name) = split_name(rest);
+            let value = after_name
                 .trim_ascii_start()
                 .strip_prefix('=')?
                 .trim_ascii_start()
                 .strip_prefix('"')?;
 
-            let mut is_escaped = false;
-            let end = value.bytes().position(|byte| {
-                let is_closing_quote = byte == b'"' && !is_escaped;
-                is_escaped = byte == b'\\' && !is_escaped;
-                is_closing_quote
-            })?;
+            let end = find_closing_quote(value)?;
             labels.0.push((name, &value[..end]));
             rest = &value[end + 1..];
         }
@@ -64,12 +69,12 @@ impl<'a> Labels<'a> {
 
     /// Returns the first non-empty value among the labels in `names`.
     pub(super) fn first(&self, names: &[&str]) -> Option<&'a str> {
-        let get = |wanted: &&str| {
+        let find_label = |wanted: &&str| {
             self.0
                 .iter()
                 .find(|(name, value)| name == wanted && !value.is_empty())
         };
-        names.iter().find_map(get).map(|(_, value)| *value)
+        names.iter().find_map(find_label).map(|(_, value)| *value)
     }
 }
 
@@ -88,11 +93,13 @@ impl Selector {
             ));
         }
 
-        let rule = "must be must-not-rise= or must-not-fall= followed by NAME or \
+        let requirement = "must be must-not-rise= or must-not-fall= followed by NAME or \
              NAME{LABEL=\"VALUE\",...}, up to 256 bytes in total";
         texts
             .iter()
-            .map(|text| Selector::parse(text).ok_or_else(|| Invalid::new("counter", text, rule)))
+            .map(|text| {
+                Selector::parse(text).ok_or_else(|| Invalid::new("counter", text, requirement))
+            })
             .collect()
     }
 

@@ -8,7 +8,7 @@
 mod causes;
 mod service;
 
-use trimtab_load::findings::Kind;
+use trimtab_load::findings::FindingKind;
 
 use self::service::{HEALTHY, MINUTE, Release, Service};
 
@@ -40,18 +40,18 @@ fn with_share(requests_per_second: f64, percent: u32, v2: Release, seed: u64) ->
 fn small_canary_with_50_percent_errors_fires_alarm_and_blocks_switch() {
     for seed in 0..SEEDS {
         let mut service = with_share(15.0, 5, failing(0.5), seed);
-        service.assert_fires(Kind::ReleaseHighErrorRate, 3 * MINUTE);
+        service.assert_fires(FindingKind::ReleaseHighErrorRate, 3 * MINUTE);
         service.run(3 * MINUTE);
 
         assert_eq!(
-            service.fired_count(Kind::ReleaseHighErrorRate),
+            service.fired_count(FindingKind::ReleaseHighErrorRate),
             1,
             "{:?}",
             service.fired_alarms
         );
         assert_eq!(
             service.guard_findings_for_v2(),
-            [Kind::ReleaseHighErrorRate]
+            [FindingKind::ReleaseHighErrorRate]
         );
     }
 }
@@ -60,10 +60,10 @@ fn small_canary_with_50_percent_errors_fires_alarm_and_blocks_switch() {
 fn latency_alarm_lasts_for_an_hour_after_the_switch() {
     for seed in 0..SEEDS {
         let mut service = with_share(5.0, 100, SLOW, seed);
-        service.assert_fires(Kind::ReleaseHighLatency, 3 * MINUTE);
+        service.assert_fires(FindingKind::ReleaseHighLatency, 3 * MINUTE);
 
         service.run(55 * MINUTE);
-        assert_eq!(service.firing(), [Kind::ReleaseHighLatency]);
+        assert_eq!(service.firing(), [FindingKind::ReleaseHighLatency]);
         service.run(6 * MINUTE);
         assert_eq!((service.firing(), service.fired_alarms.len()), (vec![], 1));
     }
@@ -84,7 +84,7 @@ fn plan_that_accepts_a_slower_release_does_not_hide_a_later_slowdown() {
     assert_eq!(service.firing(), []);
 
     service.v2.latency_ms = 10_000.0;
-    service.assert_fires(Kind::ReleaseHighLatency, MINUTE);
+    service.assert_fires(FindingKind::ReleaseHighLatency, MINUTE);
 }
 
 #[test]
@@ -92,14 +92,14 @@ fn low_traffic_outage_is_detected() {
     for seed in 0..SEEDS {
         let mut service = with_share(0.5, 0, HEALTHY, seed);
         service.v1 = failing(1.0);
-        service.assert_fires(Kind::ServiceHighErrorRate, 3 * MINUTE);
+        service.assert_fires(FindingKind::ServiceHighErrorRate, 3 * MINUTE);
     }
 }
 
 #[test]
 fn busy_service_alarm_fires_within_seconds_and_resolves_after_a_fix() {
     let mut service = with_share(500.0, 10, failing(0.2), 0);
-    service.assert_fires(Kind::ReleaseHighErrorRate, 5);
+    service.assert_fires(FindingKind::ReleaseHighErrorRate, 5);
 
     service.run(5 * MINUTE);
     service.v2 = HEALTHY;
@@ -117,7 +117,7 @@ fn success_rate_collapse_after_the_switch_is_detected() {
     };
     for requests_per_second in [0.5, 5.0, 500.0] {
         let mut service = with_share(requests_per_second, 100, not_found, 0);
-        service.assert_fires(Kind::ReleaseHighErrorRate, 3 * MINUTE);
+        service.assert_fires(FindingKind::ReleaseHighErrorRate, 3 * MINUTE);
     }
 }
 
@@ -128,7 +128,7 @@ fn error_rate_near_the_threshold_fires_once() {
         service.v1 = failing(0.055);
         service.run(HOUR);
         assert_eq!(
-            service.fired_count(Kind::ServiceHighErrorRate),
+            service.fired_count(FindingKind::ServiceHighErrorRate),
             1,
             "{:?}",
             service.fired_alarms
@@ -160,12 +160,12 @@ fn one_faulty_instance_does_not_count_against_its_release() {
         service.run(10 * MINUTE);
         assert_eq!(
             service.firing(),
-            [Kind::InstanceHighErrorRate],
+            [FindingKind::InstanceHighErrorRate],
             "{:?}",
             service.fired_alarms
         );
         assert_eq!(
-            service.fired_count(Kind::ReleaseHighErrorRate),
+            service.fired_count(FindingKind::ReleaseHighErrorRate),
             0,
             "{:?}",
             service.fired_alarms
@@ -187,12 +187,16 @@ fn outlier_found_in_one_window_is_excluded_from_all() {
         service.run(10 * MINUTE);
 
         service.v2.has_dead_instance = true;
-        service.assert_fires(Kind::InstanceHighErrorRate, MINUTE);
+        service.assert_fires(FindingKind::InstanceHighErrorRate, MINUTE);
         service.fired_alarms.clear();
         service.run(10 * MINUTE);
 
-        assert!(!service.firing().contains(&Kind::ReleaseHighErrorRate));
-        let fired_alarms = service.fired_count(Kind::ReleaseHighErrorRate);
+        assert!(
+            !service
+                .firing()
+                .contains(&FindingKind::ReleaseHighErrorRate)
+        );
+        let fired_alarms = service.fired_count(FindingKind::ReleaseHighErrorRate);
         assert_eq!(fired_alarms, 0, "{:?}", service.fired_alarms);
     }
 }
@@ -205,10 +209,10 @@ fn instance_that_was_faulty_does_not_hide_a_release_that_fails_later() {
     };
     for seed in 0..SEEDS {
         let mut service = with_share(15.0, 5, v2, seed);
-        service.assert_fires(Kind::InstanceHighErrorRate, 5 * MINUTE);
+        service.assert_fires(FindingKind::InstanceHighErrorRate, 5 * MINUTE);
 
         service.v2.error_rate = 0.5;
-        service.assert_fires(Kind::ReleaseHighErrorRate, 3 * MINUTE);
+        service.assert_fires(FindingKind::ReleaseHighErrorRate, 3 * MINUTE);
     }
 }
 
@@ -226,12 +230,12 @@ fn last_instance_in_an_outage_is_not_blamed() {
         for (seed, error_rate) in (0..SEEDS).zip([0.3, 1.0].into_iter().cycle()) {
             let mut service = with_share(requests_per_second, 0, HEALTHY, seed);
             service.v1 = failing_on_last_instance(error_rate);
-            service.assert_fires(Kind::ServiceHighErrorRate, 5 * MINUTE);
+            service.assert_fires(FindingKind::ServiceHighErrorRate, 5 * MINUTE);
 
             // The ejected instances return after the outage, so they never record an error.
             service.v1 = HEALTHY;
             service.run(12 * MINUTE);
-            let fired_alarms = service.fired_count(Kind::InstanceHighErrorRate);
+            let fired_alarms = service.fired_count(FindingKind::InstanceHighErrorRate);
             assert_eq!(fired_alarms, 0, "{:?}", service.fired_alarms);
         }
     }
@@ -246,7 +250,7 @@ fn ejections_in_one_release_do_not_blame_the_other_for_a_shared_outage() {
         service.v1 = failing_on_last_instance(0.3);
         service.v2 = failing(0.3);
         service.run(5 * MINUTE);
-        assert_eq!(service.firing(), [Kind::ServiceHighErrorRate]);
+        assert_eq!(service.firing(), [FindingKind::ServiceHighErrorRate]);
         assert_eq!(service.fired_alarms.len(), 1, "{:?}", service.fired_alarms);
     }
 }
@@ -259,7 +263,7 @@ fn residual_traffic_to_ejected_instances_does_not_create_an_outlier() {
             without_ejection: 0.05,
             ..failing_on_last_instance(1.0)
         };
-        service.assert_fires(Kind::ServiceHighErrorRate, MINUTE);
+        service.assert_fires(FindingKind::ServiceHighErrorRate, MINUTE);
         assert_eq!(service.fired_alarms.len(), 1, "{:?}", service.fired_alarms);
     }
 }
@@ -273,7 +277,7 @@ fn dead_instance_is_detected_even_with_most_of_the_traffic() {
         without_ejection: 0.05,
         ..HEALTHY
     };
-    service.assert_fires(Kind::InstanceHighErrorRate, 10);
+    service.assert_fires(FindingKind::InstanceHighErrorRate, 10);
 }
 
 #[test]
@@ -285,7 +289,7 @@ fn dead_canary_instance_is_detected_once_others_join() {
         has_dead_instance: true,
         ..HEALTHY
     };
-    service.assert_fires(Kind::InstanceHighErrorRate, 10);
+    service.assert_fires(FindingKind::InstanceHighErrorRate, 10);
 }
 
 #[test]
@@ -298,7 +302,7 @@ fn faulty_instance_is_detected_once_its_peers_get_traffic() {
         has_dead_instance: true,
         ..HEALTHY
     };
-    service.assert_fires(Kind::InstanceHighErrorRate, 20);
+    service.assert_fires(FindingKind::InstanceHighErrorRate, 20);
 }
 
 #[test]
@@ -311,7 +315,7 @@ fn outage_before_a_canary_does_not_count_against_the_old_release() {
     service.shift(50);
     service.run(10 * MINUTE);
     assert_eq!(
-        service.fired_count(Kind::ReleaseHighErrorRate),
+        service.fired_count(FindingKind::ReleaseHighErrorRate),
         0,
         "{:?}",
         service.fired_alarms
@@ -324,7 +328,7 @@ fn false_alarms(
     error_rate: f64,
     hours: u64,
     seed: u64,
-) -> Vec<(Kind, String)> {
+) -> Vec<(FindingKind, String)> {
     let mut fired_alarms = Vec::new();
     for deploy in 0..hours / 3 {
         let mut service = Service::new(requests_per_second, 1_000 * seed + deploy);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
-use trimtab_load::findings::{Evidence, Finding, FiringAlarm, Kind};
+use trimtab_load::findings::{Evidence, Finding, FindingKind, FiringAlarm};
 use trimtab_load::load::{LOAD_WINDOW, Load};
 use trimtab_load::recent_history::RecentHistory;
 use trimtab_load::service_load::ServiceLoad;
@@ -73,7 +73,7 @@ pub(crate) struct Service {
     pub(crate) v1: Release,
     pub(crate) v2: Release,
     /// Every alarm fired so far, including those that have resolved.
-    pub(crate) fired_alarms: Vec<(Kind, String)>,
+    pub(crate) fired_alarms: Vec<(FindingKind, String)>,
     requests_per_second: f64,
     random: SmallRng,
     name: ServiceName,
@@ -171,16 +171,16 @@ impl Service {
     }
 
     #[track_caller]
-    pub(crate) fn assert_fires(&mut self, kind: Kind, within: u64) {
+    pub(crate) fn assert_fires(&mut self, kind: FindingKind, within: u64) {
         self.run(within);
         assert!(self.firing().contains(&kind), "{:?}", self.fired_alarms);
     }
 
-    pub(crate) fn firing(&self) -> Vec<Kind> {
+    pub(crate) fn firing(&self) -> Vec<FindingKind> {
         self.firing.iter().map(|firing| firing.kind).collect()
     }
 
-    pub(crate) fn fired_count(&self, kind: Kind) -> usize {
+    pub(crate) fn fired_count(&self, kind: FindingKind) -> usize {
         self.fired_alarms
             .iter()
             .filter(|(fired, _)| *fired == kind)
@@ -188,7 +188,7 @@ impl Service {
     }
 
     /// Returns the release findings that the guard would see when switching to v2.
-    pub(crate) fn guard_findings_for_v2(&self) -> Vec<Kind> {
+    pub(crate) fn guard_findings_for_v2(&self) -> Vec<FindingKind> {
         let findings = self
             .find(|evidence| evidence.findings_for_change(vec![group("v2")], vec![group("v1")]));
         let subjects = findings.iter().map(|finding| &finding.subject);

@@ -18,8 +18,8 @@ use crate::model::service::Service;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// Plans a shift that an operator requested. Unlike a rollout step, a requested canary must
-    /// pass the checks in this module.
+    /// Plans a shift that an operator requested, applying this module's checks if it's a canary
+    /// request. Shifts made by a rollout skip those checks.
     pub(super) fn plan_requested_shift(
         &self,
         service: &Service,
@@ -57,9 +57,9 @@ impl Registry {
             return Err(rejection.into());
         }
 
-        // If the previous canary was already switched to 100%, its predecessor may no longer be
-        // able to take the traffic back. Keep the previous canary as the control instead of rolling
-        // it back.
+        // Replacing the previous canary normally rolls it back. If it has already reached 100%,
+        // keep it as the control instead, because the release before it may no longer be able to
+        // take the traffic.
         let bake = self.rollouts.live(service.name());
         if bake.is_some_and(|bake| bake.has_shipped) {
             return shift::plan(service, current, request, change);

@@ -33,12 +33,12 @@ use crate::model::validation_error::Invalid;
 /// How many neighbors on each side of a new instance to search for shareable attributes.
 const NEIGHBORS_COMPARED: usize = 8;
 
-/// Maximum number of searches for displaced registrations that a batch performs per address.
+/// How many of a batch's instances at one address search for older registrations to displace.
 ///
-/// Each search runs on behalf of one new instance, and skips registrations from that instance's own
-/// process. If the batch has a process ID, one search is enough. Otherwise, processes are
-/// identified by instance ID, so the first search skips registrations that share the first
-/// instance's ID. A search for the second instance finds those.
+/// An instance displaces registrations from other processes, but never from its own. If the batch
+/// has a process ID, all its instances are one process, and the first search finds everything.
+/// Otherwise, each instance ID counts as a process, so the first instance skips registrations that
+/// have the same ID. The second instance has a different ID and finds those.
 const CLAIMS_PER_ADDRESS_MAX: usize = 2;
 
 impl Registry {

@@ -222,12 +222,12 @@ impl KnownRoute {
 }
 
 impl Service {
-    /// Resolves a conflict between two guessed routes: the current route and `report`. Returns the
-    /// current route if it wins.
+    /// Returns the current route if both it and `report` are guesses, they disagree, and the
+    /// current route wins because its process started no later.
     ///
-    /// The returned route is then recovered again, which gives it the current revision.
-    /// [`Service::is_route_guessed`] ignores groups that are newer than the route, so it would
-    /// otherwise miss the conflict.
+    /// The winner must be passed to `recover` again to give it the current revision. Otherwise,
+    /// [`Service::is_route_guessed`] would miss the conflict, because it ignores groups that were
+    /// created after the route.
     pub(crate) fn older_guess(&self, report: &KnownRoute) -> Option<KnownRoute> {
         let since = self.guessed_since()?;
         let weights = &self.route()?.weights;
@@ -303,8 +303,8 @@ impl Service {
         is_followed
     }
 
-    /// Marks the route as restored from a snapshot. Newer routes that instances report are then
-    /// recorded, until an operator changes the route.
+    /// Starts recording the routes that instances report, which may be newer than a route restored
+    /// from a snapshot. Recording stops when an operator changes the route.
     pub(crate) fn expect_reports(&mut self) {
         if let (None, Some(route)) = (&self.known_route, &self.route) {
             self.known_route = Some(Arc::new(KnownRoute {

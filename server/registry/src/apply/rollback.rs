@@ -289,8 +289,8 @@ fn check_no_newer_rule(
 ) -> Result<(), Rejection> {
     let last = service.last_raise.as_ref();
     let has_newer_rule = |name: &&GroupName| {
-        // If the last weight increase produced a route that already had a rule for this group, the
-        // rule isn't newer.
+        // A rule isn't newer than the last weight increase if the group already had one at that
+        // point. This only applies if the increase hasn't been undone.
         let had_rule_at_raise = last
             .is_some_and(|last| last.undone_by.is_none() && last.change.after.rules.targets(name));
         service.group_state(name) == Some(GroupState::Dark)

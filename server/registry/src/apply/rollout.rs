@@ -276,8 +276,8 @@ impl Registry {
         let group = canary.group.clone();
         let target = match share {
             WHOLE => Target::SwitchTo(group),
-            // With the canary at 100%, there are no control weights to scale, so use the
-            // proportions that a rollback would restore.
+            // When stepping back from 100%, the route no longer says how to divide traffic among
+            // the controls. Use the proportions that a rollback would restore.
             _ if current.weights.only() == Some(&group) => {
                 let earlier = self.plan_roll_back(canary, RollbackMode::Guarded)?.new;
                 let share = BasisPoints::new(share)?;
@@ -377,8 +377,8 @@ impl Rollout {
     /// Transitions to `state`, clearing fields that only applied to the previous state.
     fn enter(&mut self, state: State, finding: Finding, change: &Change) {
         if self.state == State::Completed {
-            // `Completed` implies a position one past the last step. Save that in `step` before
-            // leaving the state.
+            // Preserve the rollout's position. While it's `Completed`, `position()` ignores `step`
+            // and returns one past the last step, but in any other state it returns `step`.
             self.step = Some(self.plan.steps.len() as u32);
         }
 

@@ -219,9 +219,9 @@ impl Registry {
                 continue;
             }
 
-            // `set_route` clears `known_route`, so a service restored from a snapshot stops
-            // accepting reported routes. That's only appropriate when the operator chooses a route.
-            // Keep `known_route` if a rollback leaves the weights unchanged.
+            // After a snapshot restore, a service accepts reported routes while `known_route` is
+            // set. `set_route` clears it, on the assumption that the operator has chosen a route. A
+            // rollback that leaves the weights unchanged isn't such a choice, so put it back.
             let keeps_weights = |route: &Arc<Route>| route.weights == new.route.weights;
             let keeps_known_route =
                 !plan.rolled_back.is_empty() && service.route().is_some_and(keeps_weights);

@@ -78,9 +78,9 @@ pub(super) fn plan_weights(
         warnings.extend(guard.check(current, &route, request, change.force)?);
     }
 
-    // Explicitly requesting the current weights confirms the route, which disables route recovery.
-    // A request that only reapplies the same policy, as a recurring job might, doesn't choose any
-    // weights and must not count as confirmation.
+    // Set the route even if it's unchanged, provided that the request specifies weights. Doing so
+    // confirms the route, so that reported routes can no longer replace it. A request that only
+    // reapplies the same policy, as a recurring job might, doesn't count as confirmation.
     let sets_route = !is_same || request.target != Target::Keep;
     let new = NewRoute {
         route: Arc::new(route),

@@ -325,9 +325,9 @@ fn remove_rules(service: &mut Service, at: Position, groups: &[GroupName], chang
         restored: None,
     };
 
-    // `set_route` clears `known_route`, so a service restored from a snapshot stops accepting
-    // reported routes. That's only appropriate when the operator chooses a route, so keep
-    // `known_route` across a teardown.
+    // After a snapshot restore, a service accepts reported routes while `known_route` is set.
+    // `set_route` clears it, on the assumption that the operator has chosen a route. A teardown
+    // isn't such a choice, so put it back.
     let known_route = service.known_route.take();
     service.set_route(at.revision(), new, change);
     service.known_route = known_route;

@@ -149,8 +149,9 @@ impl Registry {
                 && request.subject.overlaps(subject)
         });
 
-        // No-op requests don't conflict with a revocation. Otherwise, an attacker could keep a
-        // stolen operator certificate from being revoked by continually sending no-ops.
+        // A revocation can only be overtaken by a request that changed something. If no-ops
+        // counted, an attacker could keep sending them to prevent a stolen operator certificate
+        // from being revoked.
         if subject.revokes {
             conflicts.any(|request| request.changed)
         } else {

@@ -425,8 +425,8 @@ pub struct AdjustInstance {
 pub enum Adjustment {
     /// Drain the instance for this long (truncated to milliseconds), or indefinitely if `None`.
     Drain(Option<Duration>),
-    /// Drain the instance for the lifetime of its current process. The value identifies that
-    /// process to the adapter, and the adapter is responsible for ending the drain.
+    /// Drain the instance until its process is replaced. The Eureka adapter stores a value here
+    /// that identifies the process, and ends the drain when a different process registers.
     DrainProcess(i64),
     /// End the drain, reverting to the instance's reported status.
     Undrain,

@@ -40,7 +40,8 @@ pub enum Event {
     LeaseSuspected {
         /// The affected lease.
         key: LeaseKey,
-        /// The revision of this change, which a later expiry must match.
+        /// The revision at which the lease became SUSPECT. The leader includes it when proposing
+        /// to expire the lease, so that the expiry is ignored if the lease was revived in between.
         since: Revision,
     },
     /// A SUSPECT lease was renewed.

@@ -40,8 +40,10 @@ pub struct Group {
     pub(crate) were_others_changed: bool,
     /// The change that rolled the group back. Cleared when the group is given weight or a rule.
     pub rolled_back_by: Option<Arc<RouteChange>>,
-    /// Holds the value of `rolled_back_by` while a rule sends test traffic to the group. The
-    /// rollback takes effect again once the group's last rule is removed.
+    /// The change that rolled the group back, while a rule sends the group test traffic.
+    ///
+    /// Adding the rule moves the change here from `rolled_back_by`. Removing the group's last rule
+    /// moves it back, so that the rollback takes effect again.
     pub suspended_rollback: Option<Arc<RouteChange>>,
     /// Whether the group is being torn down.
     pub retiring: bool,

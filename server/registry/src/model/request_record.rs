@@ -67,10 +67,10 @@ impl Operation {
         )
     }
 
-    /// Returns whether this operation should proceed even though a request that overtook it,
-    /// `newer`, has already been applied.
+    /// Returns whether to apply this operation even though `newer` was applied while it was in
+    /// flight.
     ///
-    /// A rollback must not fail just because a job concurrently resumed the rollout or added a
+    /// This lets a rollback succeed when a deploy job concurrently resumes the rollout or adds a
     /// rule.
     pub(crate) fn takes_precedence_over(&self, newer: &Self) -> bool {
         let is_rollback = matches!(

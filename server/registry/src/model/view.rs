@@ -39,8 +39,10 @@ pub struct ServiceView {
     pub groups: Vec<(GroupName, GroupState)>,
     /// Every instance, sorted by ID.
     pub instances: Instances,
-    /// The last revision at which a removed instance's address may have been reused, or 0 if never.
-    /// Updated whenever a displaced or synced instance is removed.
+    /// The last revision that removed a displaced or synced instance, or 0 if there was none.
+    ///
+    /// Another process may now be using that instance's address, so callers must not use instances
+    /// from an older view as a last resort.
     pub address_reuse: Revision,
     /// The group under canary analysis, from a rollout's first step until its analysis ends.
     pub canary: Option<GroupName>,

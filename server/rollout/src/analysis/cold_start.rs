@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use prost::Message;
 use trimtab_registry::instance::Instance;
 
-use crate::interval::Sample;
+use crate::interval::ReleaseTraffic;
 use crate::statistics::tally::SEGMENTS_MAX;
 
 /// Maximum number of errors excluded per cold start.
@@ -17,14 +17,15 @@ const ERRORS_PER_START_MAX: u64 = 3;
 /// Maximum number of errors excluded per release over the whole rollout.
 const EXCLUDED_ERRORS_MAX: u64 = 30;
 
+/// Tracks the cold-start errors of one release's instances.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ColdStarts {
     /// Errors excluded so far.
     #[prost(uint64, tag = "1")]
-    pub(crate) failures: u64,
+    pub(crate) excluded_errors: u64,
     /// Requests since the last excluded error.
     #[prost(uint64, tag = "2")]
-    pub(crate) later_requests: u64,
+    pub(crate) requests_since_error: u64,
     /// How many more errors may be excluded for each instance that has received traffic.
     #[prost(btree_map = "string, uint64", tag = "3")]
     allowances: BTreeMap<String, u64>,
@@ -32,7 +33,7 @@ pub(crate) struct ColdStarts {
 
 impl ColdStarts {
     /// Removes cold-start errors from an interval's sample.
-    pub(crate) fn exclude_errors(&mut self, sample: &mut Sample, ready: &[&Instance]) {
+    pub(crate) fn exclude_errors(&mut self, sample: &mut ReleaseTraffic, ready: &[&Instance]) {
         self.allowances
             .retain(|id, _| ready.iter().any(|instance| instance.id().as_str() == id));
 
@@ -47,14 +48,14 @@ impl ColdStarts {
             let excluded = load
                 .errors
                 .min(*allowance)
-                .min(EXCLUDED_ERRORS_MAX.saturating_sub(self.failures));
+                .min(EXCLUDED_ERRORS_MAX.saturating_sub(self.excluded_errors));
             // The first success ends the cold start, and all later errors count.
             *allowance = if load.successes() > 0 {
                 0
             } else {
                 *allowance - excluded
             };
-            self.failures += excluded;
+            self.excluded_errors += excluded;
             sample.cold_start_errors += excluded;
 
             for load in [load, &mut sample.load] {
@@ -63,8 +64,10 @@ impl ColdStarts {
             }
         }
 
-        self.later_requests = match sample.cold_start_errors {
-            0 => self.later_requests.saturating_add(sample.load.requests),
+        self.requests_since_error = match sample.cold_start_errors {
+            0 => self
+                .requests_since_error
+                .saturating_add(sample.load.requests),
             _ => 0,
         };
     }

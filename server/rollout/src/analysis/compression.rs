@@ -4,23 +4,29 @@ use std::collections::BTreeSet;
 
 use trimtab_load::methods::COMBINED_METHODS_MAX;
 
-use crate::interval::Sample;
+use crate::interval::ReleaseTraffic;
 use crate::sides::{Side, Sides};
 
 /// The methods for which each release has returned a compressed response.
 #[derive(Debug, Default)]
-pub(super) struct Compression(Sides<BTreeSet<String>>);
+pub(super) struct Compression {
+    methods: Sides<BTreeSet<String>>,
+}
 
 impl Compression {
     /// Records an interval and returns the methods that only the canary compresses.
-    pub(super) fn record(&mut self, interval: &Sides<Sample>) -> Vec<String> {
+    pub(super) fn record(&mut self, interval: &Sides<ReleaseTraffic>) -> Vec<String> {
         for side in Side::BOTH {
             for (sample_key, _) in interval[side].samples.rows() {
-                if sample_key.is_compressed && self.0[side].len() < COMBINED_METHODS_MAX {
-                    self.0[side].insert(sample_key.method.clone());
+                if sample_key.is_compressed && self.methods[side].len() < COMBINED_METHODS_MAX {
+                    self.methods[side].insert(sample_key.method.clone());
                 }
             }
         }
-        self.0.canary.difference(&self.0.control).cloned().collect()
+        self.methods
+            .canary
+            .difference(&self.methods.control)
+            .cloned()
+            .collect()
     }
 }

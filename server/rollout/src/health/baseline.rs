@@ -11,11 +11,14 @@ use trimtab_load::threshold::Threshold;
 
 use crate::settings::Settings;
 use crate::statistics::tally::Tally;
-use crate::step::SETTLING;
+use crate::step::{Phase, SETTLING};
 
 /// Minimum number of requests for a baseline. They must also span [`SETTLING`] intervals, to
 /// capture slow requests such as long polls.
 pub(crate) const REQUESTS_MIN: f64 = 300.0;
+
+/// Maximum number of methods in the request mix.
+const MIX_METHODS_MAX: usize = 2 * METHODS_MAX;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Baseline {
@@ -24,13 +27,13 @@ pub(super) struct Baseline {
     pub(super) error_rate: Option<f64>,
     /// The mean latency, in milliseconds.
     #[prost(double, optional, tag = "2")]
-    pub(super) latency: Option<f64>,
+    pub(super) latency_ms: Option<f64>,
     /// Errors in the initial sample, which is the control's traffic early in the rollout.
     #[prost(message, required, tag = "3")]
     initial_failures: Tally,
     /// Per-method latency in the initial sample.
     #[prost(btree_map = "string, message", tag = "4")]
-    mix: BTreeMap<String, Tally>,
+    initial_latencies: BTreeMap<String, Tally>,
     /// Intervals covered by the initial sample.
     #[prost(uint32, tag = "5")]
     initial_intervals: u32,
@@ -52,36 +55,37 @@ impl Baseline {
         interval_seconds: u32,
         error_threshold: Threshold,
     ) -> Self {
-        let all: Summary = minutes.iter().copied().sum();
-        let is_enough = all.failures.requests as f64 >= REQUESTS_MIN
-            && all.seconds >= f64::from(SETTLING * interval_seconds);
+        let total: Summary = minutes.iter().copied().sum();
+        let has_enough_traffic = total.failures.requests as f64 >= REQUESTS_MIN
+            && total.seconds >= f64::from(SETTLING * interval_seconds);
         let newest = match minutes.first() {
-            Some(newest) if is_enough => newest,
+            Some(newest) if has_enough_traffic => newest,
             _ => return Self::default(),
         };
 
         // At low traffic, most minutes have no errors and the median would be 0. Combine minutes
         // into periods of about `REQUESTS_MIN` requests first.
-        let length = (REQUESTS_MIN * minutes.len() as f64 / all.failures.requests as f64).ceil();
+        let minutes_per_period =
+            (REQUESTS_MIN * minutes.len() as f64 / total.failures.requests as f64).ceil();
         let periods = minutes
-            .chunks(length as usize)
+            .chunks(minutes_per_period as usize)
             .map(|period| period.iter().copied().sum::<Summary>());
-        let error_rate = median(periods.map(|period| period.failures.fraction()));
+        let median_error_rate = median(periods.map(|period| period.failures.fraction()));
         let newest_error_rate = Some(newest.failures.fraction());
-        let tolerated_errors =
-            error_threshold.above(error_rate.unwrap_or(0.0)) * newest.failures.requests as f64;
+        let tolerated_errors = error_threshold.above(median_error_rate.unwrap_or(0.0))
+            * newest.failures.requests as f64;
         let is_outage = significantly_exceeds(newest.failures.faults as f64, tolerated_errors);
 
-        let latency = median(minutes.iter().filter_map(Summary::mean_latency));
+        let median_latency = median(minutes.iter().filter_map(Summary::mean_latency));
         let newest_latency = newest.mean_latency().unwrap_or(0.0);
         Self {
             error_rate: if is_outage {
                 newest_error_rate
             } else {
-                error_rate
+                median_error_rate
             },
-            median_error_rate: error_rate.unwrap_or(0.0),
-            latency: latency.map(|baseline| 1e3 * baseline.max(newest_latency)),
+            median_error_rate: median_error_rate.unwrap_or(0.0),
+            latency_ms: median_latency.map(|seconds| 1e3 * seconds.max(newest_latency)),
             ..Self::default()
         }
     }
@@ -97,7 +101,7 @@ impl Baseline {
         unsuccessful: Tally,
         table: &Table,
     ) {
-        if self.has_initial_requests() {
+        if self.is_initial_sample_complete() {
             return;
         }
 
@@ -105,43 +109,45 @@ impl Baseline {
         self.initial_failures += failures;
         self.initial_unsuccessful += unsuccessful;
         for (method, latency) in latencies(table) {
-            if self.mix.len() < 2 * METHODS_MAX || self.mix.contains_key(method) {
-                *self.mix.entry(method.to_owned()).or_default() += latency;
+            if self.initial_latencies.len() < MIX_METHODS_MAX
+                || self.initial_latencies.contains_key(method)
+            {
+                *self.initial_latencies.entry(method.to_owned()).or_default() += latency;
             }
         }
 
-        if self.has_initial_requests() {
+        if self.is_initial_sample_complete() {
             self.error_rate = self.error_rate.or(self.initial_failures.mean());
-            self.latency = self.latency.or(self.mix_latency());
+            self.latency_ms = self.latency_ms.or(self.initial_mean_latency());
         }
     }
 
-    /// Lowers a baseline error rate that was recorded during an outage, once the recent `minutes`
+    /// Lowers a baseline error rate that was recorded during an outage, once `recent_failures`
     /// show recovery. Returns whether the baseline changed.
     ///
     /// An overloaded service may only appear to recover: its errors stop while two releases share
-    /// the traffic, then return at 100%. Until the canary has all traffic (`has_all_requests`), the
+    /// the traffic, then return at 100%. Until the canary has all traffic, the
     /// baseline therefore never drops below the pre-rollout median.
     pub(super) fn discard_outage(
         &mut self,
-        minutes: Tally,
+        recent_failures: Tally,
         threshold: Threshold,
-        has_all_requests: bool,
+        phase: Phase,
     ) -> bool {
-        let Some((baseline, recent_rate)) = self.error_rate.zip(minutes.mean()) else {
+        let Some((baseline, recent_rate)) = self.error_rate.zip(recent_failures.mean()) else {
             return false;
         };
 
-        let lowest = if has_all_requests {
+        let rate_min = if phase == Phase::FullTraffic {
             0.0
         } else {
             self.median_error_rate
         };
-        let tolerated_errors = threshold.above(recent_rate) * minutes.requests;
-        let has_recovered = baseline > lowest
-            && significantly_exceeds(baseline * minutes.requests, tolerated_errors);
+        let tolerated_errors = threshold.above(recent_rate) * recent_failures.requests;
+        let has_recovered = baseline > rate_min
+            && significantly_exceeds(baseline * recent_failures.requests, tolerated_errors);
         if has_recovered {
-            self.error_rate = Some(recent_rate.max(lowest));
+            self.error_rate = Some(recent_rate.max(rate_min));
         }
         has_recovered
     }
@@ -154,33 +160,38 @@ impl Baseline {
     pub(super) fn weighted_latency(&self, table: &Table, settings: &Settings) -> Tally {
         let methods = latencies(table).filter(|(method, _)| !settings.ignores(method));
         // A bake that starts at a large share has no initial sample to normalize against.
-        if self.mix.is_empty() {
+        if self.initial_latencies.is_empty() {
             return methods.map(|(_, latency)| latency).sum();
         }
 
-        let initial = self.mix_latency();
-        let baseline = initial.map(|initial| initial.min(self.latency.unwrap_or(initial)));
+        let initial_ms = self.initial_mean_latency();
+        let baseline =
+            initial_ms.map(|initial_ms| initial_ms.min(self.latency_ms.unwrap_or(initial_ms)));
         // If a method normally takes twice the baseline latency, each request counts as two.
         let weighted = methods.filter_map(|(method, latency)| {
-            let weight = self.mix.get(method)?.mean()? / baseline?;
+            let weight = self.initial_latencies.get(method)?.mean()? / baseline?;
             Some(Tally::new(latency.total, weight * latency.requests))
         });
         weighted.sum()
     }
 
     /// Returns the service's normal rate of redirects and client errors.
-    pub(super) fn client_faults(&self) -> f64 {
-        let [unsuccessful, error_rate] = [self.initial_unsuccessful, self.initial_failures]
-            .map(|tally| tally.mean().unwrap_or(0.0));
-        (unsuccessful - error_rate).max(0.0)
+    pub(super) fn client_fault_rate(&self) -> f64 {
+        let unsuccessful_rate = self.initial_unsuccessful.mean().unwrap_or(0.0);
+        let error_rate = self.initial_failures.mean().unwrap_or(0.0);
+        (unsuccessful_rate - error_rate).max(0.0)
     }
 
-    fn has_initial_requests(&self) -> bool {
+    fn is_initial_sample_complete(&self) -> bool {
         self.initial_intervals >= SETTLING && self.initial_failures.requests >= REQUESTS_MIN
     }
 
-    fn mix_latency(&self) -> Option<f64> {
-        self.mix.values().copied().sum::<Tally>().mean()
+    fn initial_mean_latency(&self) -> Option<f64> {
+        self.initial_latencies
+            .values()
+            .copied()
+            .sum::<Tally>()
+            .mean()
     }
 }
 

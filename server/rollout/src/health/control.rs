@@ -9,13 +9,13 @@ use crate::assessment::{Classification, Context, ControlFeatureLoss};
 use crate::finding::Control;
 use crate::sides::{Side, Sides};
 use crate::statistics::tally::{Breakdown, Tally};
-use crate::step::{MINUTE, SETTLING};
+use crate::step::{INTERVALS_PER_MINUTE, SETTLING};
 
 /// Threshold for the control's non-success rate, relative to the canary's.
 const CONTROL_FAULT_THRESHOLD: Threshold = Threshold::new(1.5, 0.01);
 
-/// Once the control's fault rate reaches this level, it blocks a rollback no matter how many canary
-/// responses are missing features.
+/// The control fault rate below which missing canary response features can still justify a
+/// rollback.
 ///
 /// The canary may have removed a feature on purpose. That must not trigger a rollback to a control
 /// with a high error rate.
@@ -24,14 +24,15 @@ const OUTWEIGHED_FAULT_RATE_MAX: f64 = 0.05;
 /// Threshold for the service's non-success rate after a step back, relative to the rate before it.
 const STEP_BACK_FAULT_THRESHOLD: Threshold = Threshold::new(1.25, 0.01);
 
-/// Significance levels for Fisher's test. The first applies when a worse control blocks a step
-/// back, and the second when a harmful step back is undone.
+/// Significance level (Fisher's test) at which a worse control blocks a step back.
 const BLOCK_STEP_BACK_ALPHA: f64 = 0.2;
+
+/// Significance level (Fisher's test) at which a harmful step back is undone.
 const UNDO_STEP_BACK_ALPHA: f64 = 0.01;
 
 /// Each release's rate of unsuccessful requests when the control was last found worse.
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct Unsuccessful {
+pub(super) struct UnsuccessfulRates {
     #[prost(double, tag = "1")]
     canary: f64,
     #[prost(double, tag = "2")]
@@ -68,60 +69,63 @@ impl Health {
         bad_response_rate: f64,
         loss: Option<ControlFeatureLoss>,
     ) -> Option<Control> {
-        let canary: Tally = self
+        let canary_faults: Tally = self
             .window
-            .last(MINUTE)
+            .last(INTERVALS_PER_MINUTE)
             .map(|period| period.unsuccessful.canary.all)
             .sum();
-        let canary_impact = canary.mean().unwrap_or(0.0) + bad_response_rate;
+        let canary_impact = canary_faults.mean().unwrap_or(0.0) + bad_response_rate;
         if let Some(loss) = loss
             && loss.fraction > CONTROL_FAULT_THRESHOLD.above(canary_impact)
         {
             return Some(loss.finding);
         }
 
-        let problem = if let Some(Unsuccessful { canary, control }) = self.state.control_problem {
-            let is_outweighed =
-                self.state.control_faults < bad_response_rate.min(OUTWEIGHED_FAULT_RATE_MAX);
-            (!is_outweighed).then(|| Control::Unsuccessful(Sides::new(canary, control)))
-        } else if is_canary_failing {
-            None
-        } else {
-            self.slow_control()
-        };
-        problem.or_else(|| self.step_back_regression(context))
+        let problem =
+            if let Some(UnsuccessfulRates { canary, control }) = self.state.control_problem {
+                let is_outweighed = self.state.control_fault_rate
+                    < bad_response_rate.min(OUTWEIGHED_FAULT_RATE_MAX);
+                (!is_outweighed).then(|| Control::Unsuccessful(Sides::new(canary, control)))
+            } else if is_canary_failing {
+                None
+            } else {
+                self.find_slow_control()
+            };
+        problem.or_else(|| self.find_step_back_regression(context))
     }
 
-    /// Checks whether the control is far slower than both the baseline and the canary.
+    /// Returns a finding if the control is far slower than both the baseline and the canary.
     ///
     /// The slowdown must last a full minute, because an idle control needs time to warm up.
-    fn slow_control(&self) -> Option<Control> {
+    fn find_slow_control(&self) -> Option<Control> {
         let latency = self
             .last_minute()?
             .map(|values| values.latency.mean())
             .both()?;
-        let reference_latency = latency.canary.max(self.state.baseline.latency?);
+        let reference_latency = latency.canary.max(self.state.baseline.latency_ms?);
         let threshold = self.latency_threshold()?.above(reference_latency);
 
         let is_sustained = self.persists_for_a_minute(Side::Control, |quarter| {
             quarter.latency.mean().is_none_or(|mean| mean > threshold)
         });
-        (latency.control > threshold && is_sustained).then_some(Control::Slow { ms: latency })
+        (latency.control > threshold && is_sustained).then_some(Control::Slow {
+            latency_ms: latency,
+        })
     }
 
-    /// Checks whether stepping back increased the service's rate of unsuccessful requests.
+    /// Returns a finding if stepping back increased the service's rate of unsuccessful requests.
     ///
     /// Comparing the control with the canary can miss such an increase, since the canary may now
     /// receive very little traffic.
-    fn step_back_regression(&self, context: &Context<'_>) -> Option<Control> {
+    fn find_step_back_regression(&self, context: &Context<'_>) -> Option<Control> {
         let before = self.state.before_step_back?;
         // Wait for a full minute of data, because errors can be bursty.
-        if context.clock.seen < MINUTE {
+        if context.clock.observed_intervals < INTERVALS_PER_MINUTE {
             return None;
         }
 
         let last_minute: Sides<Tally> = Sides::from_fn(|side| {
-            let periods = self.window.last(MINUTE);
+            let periods = self.window.last(INTERVALS_PER_MINUTE);
             periods.map(|period| period.unsuccessful[side].all).sum()
         });
 
@@ -130,15 +134,19 @@ impl Health {
         // step back.
         let rate_before = before.mean()?;
         let Tally { total, requests } = last_minute.canary;
-        let counted = last_minute.control + Tally::new(total.min(rate_before * requests), requests);
+        let capped_faults =
+            last_minute.control + Tally::new(total.min(rate_before * requests), requests);
 
-        let baseline_faults = self.state.baseline.client_faults();
-        let threshold = STEP_BACK_FAULT_THRESHOLD.above(rate_before - baseline_faults);
-        let is_worse = counted.mean()? - baseline_faults > threshold
-            && counted.to_rate().p_value_above(before.to_rate()) < UNDO_STEP_BACK_ALPHA;
+        let client_fault_rate = self.state.baseline.client_fault_rate();
+        let threshold = STEP_BACK_FAULT_THRESHOLD.above(rate_before - client_fault_rate);
+        let is_worse = capped_faults.mean()? - client_fault_rate > threshold
+            && capped_faults.to_rate().p_value_above(before.to_rate()) < UNDO_STEP_BACK_ALPHA;
         is_worse.then(|| Control::HarmfulStepBack {
             before: before.to_rate().fraction(),
-            after: self.sum_unsuccessful(MINUTE).to_rate().fraction(),
+            after: self
+                .sum_unsuccessful(INTERVALS_PER_MINUTE)
+                .to_rate()
+                .fraction(),
         })
     }
 
@@ -146,15 +154,15 @@ impl Health {
     ///
     /// The finding only clears after a full minute within the threshold. A control without traffic
     /// keeps its last known rate.
-    pub(super) fn compare_control(&mut self, context: &Context<'_>) {
+    pub(super) fn update_control_problem(&mut self, context: &Context<'_>) {
         // If the rollout may be about to step back, weak evidence of a worse control should be
         // enough to stop it, so use the looser `BLOCK_STEP_BACK_ALPHA`. After a step back, use only
         // `ALPHA`. With the looser level, noise would often undo a correct step back.
         let can_step_back = context.rollout.stepped_back_from.is_none()
             && self.assess_recent(context).classification > Classification::Skipped;
 
-        let minute = self.compare_sides(MINUTE);
-        let worse = if minute.is_control_worse(ALPHA) {
+        let minute = self.compare_sides(INTERVALS_PER_MINUTE);
+        let regression = if minute.is_control_worse(ALPHA) {
             Some(minute)
         } else if can_step_back {
             let settling_period = self.compare_sides(SETTLING);
@@ -166,13 +174,13 @@ impl Health {
         };
 
         let state = &mut self.state;
-        if let Some(worse) = worse {
-            state.control_faults = worse.impact.control.unwrap_or(0.0);
-            let Sides { canary, control } = worse.unsuccessful;
-            state.control_problem = Some(Unsuccessful { canary, control });
+        if let Some(regression) = regression {
+            state.control_fault_rate = regression.impact.control.unwrap_or(0.0);
+            let Sides { canary, control } = regression.unsuccessful;
+            state.control_problem = Some(UnsuccessfulRates { canary, control });
         } else if let Some(canary) = minute.impact.canary
-            && self.window.last(MINUTE).len() == MINUTE as usize
-            && minute.impact.control.unwrap_or(state.control_faults)
+            && self.window.last(INTERVALS_PER_MINUTE).len() == INTERVALS_PER_MINUTE as usize
+            && minute.impact.control.unwrap_or(state.control_fault_rate)
                 <= CONTROL_FAULT_THRESHOLD.above(canary)
         {
             state.control_problem = None;
@@ -182,19 +190,22 @@ impl Health {
     /// Compares the releases over the last `count` intervals.
     fn compare_sides(&self, count: u32) -> ReleaseComparison {
         let periods = self.window.last(count);
-        let all: Sides<Breakdown> = Sides::from_fn(|side| {
+        let all_unsuccessful: Sides<Breakdown> = Sides::from_fn(|side| {
             periods
                 .clone()
                 .map(|period| &period.unsuccessful[side])
                 .sum()
         });
-        let failed: Sides<Breakdown> =
+        let all_failed: Sides<Breakdown> =
             Sides::from_fn(|side| periods.clone().map(|period| &period.failed[side]).sum());
 
         // Exclude the control's worst instance or bucket set, so that one bad machine can't block
         // the rollback of a bad canary.
-        let [unsuccessful, failed] = [&all, &failed]
-            .map(|sides| Sides::new(sides.canary.all, sides.control.without_worst()));
+        let unsuccessful = Sides::new(
+            all_unsuccessful.canary.all,
+            all_unsuccessful.control.without_worst(),
+        );
+        let failed = Sides::new(all_failed.canary.all, all_failed.control.without_worst());
         let p_value = |sides: Sides<Tally>| {
             sides
                 .control
@@ -202,14 +213,14 @@ impl Health {
                 .p_value_above(sides.canary.to_rate())
         };
 
-        let baseline_faults = self.state.baseline.client_faults();
+        let client_fault_rate = self.state.baseline.client_fault_rate();
         ReleaseComparison {
             impact: Sides::from_fn(|side| {
-                let unusual = unsuccessful[side].mean()? - baseline_faults;
-                Some(unusual.max(failed[side].mean().unwrap_or(0.0)))
+                let excess_rate = unsuccessful[side].mean()? - client_fault_rate;
+                Some(excess_rate.max(failed[side].mean().unwrap_or(0.0)))
             }),
             p_value: p_value(unsuccessful).min(p_value(failed)),
-            unsuccessful: all.map(|side| side.all.mean().unwrap_or(0.0)),
+            unsuccessful: all_unsuccessful.map(|faults| faults.all.mean().unwrap_or(0.0)),
         }
     }
 }

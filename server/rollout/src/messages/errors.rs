@@ -4,13 +4,18 @@ use trimtab_proto::requests::{Status, method};
 use trimtab_registry::plural::pluralize;
 
 use super::{MessageFormatter, format_exclusion, percent};
-use crate::finding::{Errors, Rates};
+use crate::finding::{Errors, MethodError, Rates};
 use crate::sides::Sides;
 use crate::statistics::tally::Tally;
 
+/// Upper bounds of at least this percentage are shown without decimals.
+const WHOLE_PERCENT_MIN: f64 = 5.0;
+
 impl MessageFormatter<'_> {
     pub(super) fn format_errors(&self, finding: &Errors) -> String {
-        let Self { name, control, .. } = self;
+        let Self {
+            full_name, control, ..
+        } = self;
         match finding {
             Errors::Overall {
                 fault,
@@ -29,7 +34,7 @@ impl MessageFormatter<'_> {
                     ""
                 };
                 format!(
-                    "{name} has {} of {rate} ({count} requests{when}), compared with \
+                    "{full_name} has {} of {rate} ({count} requests{when}), compared with \
                      {control_rate} for {control} (threshold: {threshold})",
                     fault.rate_phrase(),
                 )
@@ -51,7 +56,7 @@ impl MessageFormatter<'_> {
                     None => "returned a non-success status for".to_owned(),
                 };
                 format!(
-                    "{name} {verb} {rate} of `{method}` requests ({count}), compared with \
+                    "{full_name} {verb} {rate} of `{method}` requests ({count}), compared with \
                      {control_rate} for {control} (threshold: {threshold})"
                 )
             }
@@ -67,24 +72,27 @@ impl MessageFormatter<'_> {
                     zone => format!(" in zone {zone}"),
                 };
                 format!(
-                    "instance {instance} of {name}{zone} has {} of {}, compared with {} for the \
-                     other instances",
+                    "instance {instance} of {full_name}{zone} has {} of {}, compared with {} for \
+                     the other instances",
                     fault.rate_phrase(),
                     percent(*instance_rate),
                     percent(*peer_rate),
                 )
             }
-            Errors::MostFrequent(statuses) => {
-                let listed = statuses
+            Errors::MostFrequent(errors) => {
+                let descriptions = errors
                     .iter()
-                    .map(|(status, method)| match method.as_str() {
+                    .map(|MethodError { status, method }| match method.as_str() {
                         method::OTHER => status.clone(),
                         method => format!("{status} for {method}"),
                     });
-                format!("most common: {}", Vec::from_iter(listed).join(", "))
+                format!("most common: {}", Vec::from_iter(descriptions).join(", "))
             }
-            Errors::WithEarlierSteps(all) => {
-                format!("including earlier steps: {} requests", format_tally(*all))
+            Errors::WithEarlierSteps(faults) => {
+                format!(
+                    "including earlier steps: {} requests",
+                    format_tally(*faults)
+                )
             }
             Errors::Unreachable(requests) => format!(
                 "{} couldn't reach any canary instance",
@@ -92,7 +100,7 @@ impl MessageFormatter<'_> {
             ),
             Errors::TopCaller(identity) => format!("top reporting caller: {identity}"),
             Errors::Elevated { fault, counts } => format!(
-                "{name} has {} of {} ({} requests), compared with {} for {control}",
+                "{full_name} has {} of {} ({} requests), compared with {} for {control}",
                 fault.rate_phrase(),
                 percent(counts.canary.mean().unwrap_or(0.0)),
                 format_tally(counts.canary),
@@ -116,7 +124,7 @@ impl MessageFormatter<'_> {
             ),
             Errors::UpperBound(failures) => {
                 let bound = 100.0 * failures.upper_bound().min(1.0);
-                let decimals = usize::from(bound < 5.0);
+                let decimals = usize::from(bound < WHOLE_PERCENT_MIN);
                 format!(
                     "{} requests failed, so the true error rate could be as high as \
                      {bound:.decimals$}%",
@@ -143,7 +151,7 @@ impl MessageFormatter<'_> {
     fn format_error_rates(&self, rates: Sides<f64>) -> String {
         format!(
             "{} has an error rate of {}, compared with {} for {}",
-            self.name,
+            self.full_name,
             percent(rates.canary),
             percent(rates.control),
             self.control

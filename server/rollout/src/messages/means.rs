@@ -13,7 +13,7 @@ impl MessageFormatter<'_> {
                 format!(
                     "{}'s {quantity} is {canary}, compared with {control} for {} (threshold: \
                      {threshold})",
-                    self.name, self.control,
+                    self.full_name, self.control,
                 )
             }
             Mean::Caveat(caveat) => self.format_caveat(caveat),
@@ -44,10 +44,10 @@ impl MessageFormatter<'_> {
             Caveat::SlowInstance {
                 instance,
                 instance_ms,
-                others_ms,
+                peer_ms,
             } => {
                 let latency = millis(*instance_ms);
-                let peers = millis(*others_ms);
+                let peers = millis(*peer_ms);
                 join([
                     format!(
                         "instance {instance} averages {latency}, compared with {peers} for the \

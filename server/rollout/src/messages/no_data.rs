@@ -14,7 +14,7 @@ impl MessageFormatter<'_> {
             service,
             canary,
             control,
-            name,
+            full_name,
         } = self;
         match finding {
             NoData::NoTraffic => format!("no traffic was reported for {service}"),
@@ -32,19 +32,19 @@ impl MessageFormatter<'_> {
                 describe_time(plan, *intervals),
             ),
             NoData::NoCanaryRequests { excluded } => match excluded {
-                0 => format!("no traffic was reported for {name}"),
-                1 => format!("the only request to {name} was excluded from analysis"),
-                _ => format!("all {excluded} requests to {name} were excluded from analysis"),
+                0 => format!("no traffic was reported for {full_name}"),
+                1 => format!("the only request to {full_name} was excluded from analysis"),
+                _ => format!("all {excluded} requests to {full_name} were excluded from analysis"),
             },
             NoData::NoControlRequests => {
-                format!("{name} can't be compared with {control}, which received no traffic")
+                format!("{full_name} can't be compared with {control}, which received no traffic")
             }
             NoData::TooFewInStep { requests, needed } => format!(
-                "{name} has received {} in this step, but needs {needed}",
+                "{full_name} has received {} in this step, but needs {needed}",
                 pluralize(requests, "request")
             ),
             NoData::TooFewInBake { requests, needed } => format!(
-                "{name} has received {}, but the bake requires at least {needed:.0}",
+                "{full_name} has received {}, but the bake requires at least {needed:.0}",
                 pluralize(requests.round(), "request")
             ),
             NoData::TooFewSinceColdStart {
@@ -52,8 +52,8 @@ impl MessageFormatter<'_> {
                 requests,
                 needed,
             } => format!(
-                "{name} failed {} during startup. The bake requires {needed} requests after the \
-                 last such error ({requests} so far)",
+                "{full_name} failed {} during startup. The bake requires {needed} requests \
+                 after the last such error ({requests} so far)",
                 pluralize(failures, "request")
             ),
             NoData::TooFewIntervals => format!(
@@ -81,9 +81,9 @@ impl MessageFormatter<'_> {
                  regressions, and open streams can hide large ones. To measure latency, start \
                  instances with --metrics",
             ),
-            NoData::NoOutgoingReports(scraped) => format!(
+            NoData::NoOutgoingReports(metrics_problem) => format!(
                 "{}, and at least one release doesn't report its outgoing requests",
-                self.format_no_data(scraped)
+                self.format_no_data(metrics_problem)
             ),
             NoData::NoMetrics(side) => match side {
                 None => "instances were started without --metrics".into(),
@@ -98,7 +98,7 @@ impl MessageFormatter<'_> {
                     Some(problem) => format_scrape_failure(problem),
                     None => "failed to scrape its instances".into(),
                 };
-                format!("request counts for {name} are unavailable: {problem}")
+                format!("request counts for {full_name} are unavailable: {problem}")
             }
             NoData::NoLatencySeries => {
                 format!("instance metrics don't include latency (see `trimtab check {service}`)")
@@ -125,10 +125,10 @@ impl MessageFormatter<'_> {
 }
 
 fn suggest_traffic_sources(gap: &MetricsGap) -> String {
-    let callers = "send traffic through the client crate, gRPC or Envoy".to_owned();
-    let metrics = match gap {
+    let suggestion = "send traffic through the client crate, gRPC or Envoy".to_owned();
+    let metrics_problem = match gap {
         MetricsGap::NotConfigured => {
-            return callers + ", or start both releases with --metrics";
+            return suggestion + ", or start both releases with --metrics";
         }
         MetricsGap::Scrape(problem) => format_scrape_failure(problem),
         MetricsGap::OnlyProbes => {
@@ -138,7 +138,7 @@ fn suggest_traffic_sources(gap: &MetricsGap) -> String {
             "the control exports no recognized request metrics (see `trimtab check SERVICE`)",
         ),
     };
-    join([callers, metrics])
+    join([suggestion, metrics_problem])
 }
 
 fn format_scrape_failure(problem: &ScrapeFailure) -> String {

@@ -21,7 +21,7 @@ fn format_clauses(rollout: &Rollout, clauses: &[Clause]) -> String {
 }
 
 fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
-    let settling = describe_time(&rollout.plan, SETTLING);
+    let settling_time = describe_time(&rollout.plan, SETTLING);
     match clause {
         Clause::Found(service, findings) => format_findings(rollout, service, findings),
         Clause::AlsoFound(service, findings) => {
@@ -46,9 +46,9 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
             percent(*share)
         ),
         Clause::AwaitingRecovery => {
-            format!("the rollout will resume once the service has been healthy for {settling}")
+            format!("the rollout will resume once the service has been healthy for {settling_time}")
         }
-        Clause::Recovered => format!("the service has been healthy for {settling}"),
+        Clause::Recovered => format!("the service has been healthy for {settling_time}"),
         Clause::Trial => {
             "the control has lost capacity, so the rollout is returning to its first step to test \
              the control before rolling back"

@@ -8,7 +8,9 @@ use crate::finding::Response;
 
 impl MessageFormatter<'_> {
     pub(super) fn format_response(&self, finding: &Response) -> String {
-        let Self { name, control, .. } = self;
+        let Self {
+            full_name, control, ..
+        } = self;
         match finding {
             Response::MissingFeature {
                 method,
@@ -20,9 +22,9 @@ impl MessageFormatter<'_> {
                 let feature = describe_feature(feature);
                 let mut message = match method.as_str() {
                     method::OTHER => {
-                        format!("{name} is missing {feature} in an unnamed method's responses")
+                        format!("{full_name} is missing {feature} in an unnamed method's responses")
                     }
-                    method => format!("{name} is missing {feature} in `{method}` responses"),
+                    method => format!("{full_name} is missing {feature} in `{method}` responses"),
                 };
                 if *status != Status::OK {
                     message += &format!(" with status {status}");
@@ -48,7 +50,7 @@ impl MessageFormatter<'_> {
                 instance_rate,
                 peer_rate,
             } => format!(
-                "instance {instance} of {name} is missing features in {:.0}% of sampled \
+                "instance {instance} of {full_name} is missing features in {:.0}% of sampled \
                  responses (such as {} in `{method}`), compared with {:.0}% for the other \
                  instances",
                 100.0 * instance_rate,
@@ -59,16 +61,16 @@ impl MessageFormatter<'_> {
                 samples,
                 with_fields,
             } => {
-                let compared = format!(
-                    "callers checked the headers, cookies and media type of {} from {name}",
+                let summary = format!(
+                    "callers checked the headers, cookies and media type of {} from {full_name}",
                     pluralize(samples, "response")
                 );
                 match with_fields {
                     0 => format!(
-                        "{compared}. No body fields were checked, which requires uncompressed \
+                        "{summary}. No body fields were checked, which requires uncompressed \
                          JSON or gRPC of up to 8 KiB"
                     ),
-                    count => format!("{compared}, and the body fields of {count}"),
+                    count => format!("{summary}, and the body fields of {count}"),
                 }
             }
             Response::NotSampled(methods) => {
@@ -83,6 +85,10 @@ impl MessageFormatter<'_> {
     }
 }
 
+/// Describes a response feature in prose.
+///
+/// A feature's name is its kind followed by any arguments, separated by spaces: for example,
+/// `header etag` or `field 3`.
 pub(super) fn describe_feature(name: &str) -> String {
     let words: Vec<&str> = name.splitn(3, ' ').collect();
     match words[..] {

@@ -23,7 +23,7 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
         signal_results(&bakes, signal.name).all(|result| result.verdict() == SignalVerdict::Pass)
     };
     let (passed, not_passed): (Vec<_>, Vec<_>) = signals_for(&rollout.plan).partition(has_passed);
-    let (ignored, mut without_data): (Vec<_>, Vec<_>) = not_passed
+    let (ignored, remaining): (Vec<_>, Vec<_>) = not_passed
         .into_iter()
         .partition(|signal| signal.settings(&rollout.plan).is_ignored);
 
@@ -69,14 +69,11 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
     let has_metrics = services
         .iter()
         .any(|service| service.metrics.has_endpoints());
-    // List only skipped signals under "No data". A failed or inconclusive signal can only get here
-    // if the rollout continued because the control was worse, and the rollback warning above covers
-    // that case.
-    without_data.retain(|signal| {
-        signal_results(&bakes, signal.name).any(|result| result.verdict() == SignalVerdict::Skipped)
-    });
-    without_data
-        .retain(|signal| signal.name != RESPONSES && (has_metrics || !signal.needs_metrics()));
+    let without_data: Vec<_> = remaining
+        .into_iter()
+        .filter(|signal| lacked_data(&bakes, signal))
+        .filter(|signal| has_metrics || !signal.needs_metrics())
+        .collect();
 
     if !without_data.is_empty() {
         sentences.push(format!("No data for {}", format_names(&without_data)));
@@ -91,6 +88,15 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
     // Several services can produce the same sentence.
     sentences.dedup();
     sentences.join(". ")
+}
+
+/// Returns whether to list a signal under "No data", because at least one service skipped it.
+///
+/// The `responses` signal is never listed, since [`describe_response_checks`] covers it.
+fn lacked_data(bakes: &[&CanaryAnalysis], signal: &Signal) -> bool {
+    signal.name != RESPONSES
+        && signal_results(bakes, signal.name)
+            .any(|result| result.verdict() == SignalVerdict::Skipped)
 }
 
 /// Returns sentences that say what the `responses` signal did and didn't check.

@@ -9,17 +9,18 @@ use super::Metrics;
 use crate::interval::groups;
 use crate::sides::{Side, Sides};
 
-/// Unreported traffic counts as bypassing the weights once it exceeds `FACTOR` times the release's
-/// share, plus `MARGIN`. The slack allows for DNS callers, which send no reports and only follow
-/// the weights roughly.
-const FACTOR: f64 = 2.0;
-const MARGIN: f64 = 0.05;
+/// The multiple of its share that a release may serve in unreported traffic. The slack allows for
+/// DNS callers, which send no reports and only follow the weights roughly.
+const SHARE_FACTOR: f64 = 2.0;
+
+/// Unreported traffic allowed on top of [`SHARE_FACTOR`], as a fraction of all traffic.
+const SHARE_MARGIN: f64 = 0.05;
 
 /// Number of intervals by which traffic may lag behind a weight change.
 const LAG_INTERVALS: usize = 3;
 
 /// Maximum ratio between the two releases' scrape coverage.
-const COVERAGE_FACTOR: f64 = 1.5;
+const COVERAGE_RATIO_MAX: f64 = 1.5;
 
 /// A group that serves far more traffic than its weight allows.
 #[derive(Clone, Debug, Default)]
@@ -36,7 +37,7 @@ impl Metrics {
             return None;
         }
 
-        let minute = self.sum_traffic(LAG_INTERVALS);
+        let minute = self.sum_last_minute(LAG_INTERVALS);
         let served = Sides::from_fn(|side| {
             let traffic = &minute[side];
             probes::non_probe_requests(&traffic.served, traffic.seconds)
@@ -45,19 +46,21 @@ impl Metrics {
         let total = served.canary + served.control;
 
         let seconds = Sides::from_fn(|side| {
-            minute[side].seconds * self.extrapolation_factor(side) / self.ready[side] as f64
+            minute[side].seconds * self.extrapolation_factor(side)
+                / self.ready_instances[side] as f64
         });
         // Give up if one release's scrapes cover much less time than the other's. Its scrapes
         // failed or it has no request metrics, so the counts wouldn't reflect the real traffic
         // split.
-        if !(1.0 / COVERAGE_FACTOR..COVERAGE_FACTOR).contains(&(seconds.canary / seconds.control)) {
+        let coverage_ratio = seconds.canary / seconds.control;
+        if !(1.0 / COVERAGE_RATIO_MAX..COVERAGE_RATIO_MAX).contains(&coverage_ratio) {
             return None;
         }
 
         let is_bypassed = |side: &Side| {
             significantly_exceeds(
                 served[*side] - minute[*side].reported_requests,
-                (FACTOR * minute[*side].share + MARGIN) * total,
+                (SHARE_FACTOR * minute[*side].share + SHARE_MARGIN) * total,
             )
         };
         let side = Side::BOTH.into_iter().find(is_bypassed)?;
@@ -72,7 +75,7 @@ impl Metrics {
             names.join(" + "),
             100.0 * served[side] / total,
             100.0 * minute[side].share,
-            probes::busiest(&minute[side].served),
+            probes::format_busiest_routes(&minute[side].served),
         );
         let group = names.into_iter().next()?;
         Some(Bypass { group, message })

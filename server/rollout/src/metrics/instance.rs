@@ -12,7 +12,7 @@ use trimtab_load::table::Table;
 use trimtab_load::window::Window;
 
 use crate::sides::Side;
-use crate::step::{LONG_WINDOW, MINUTE};
+use crate::step::{INTERVALS_PER_MINUTE, LONG_WINDOW};
 
 /// Maximum number of consecutive scrapes to discard before assuming that the instance restarted.
 ///
@@ -29,7 +29,7 @@ const UNREADABLE_AFTER_FAILURES: u32 = 3;
 
 /// Limit on a row's request count between two scrapes. Larger increases are implausible, and are
 /// discarded so that sums over hours can't overflow.
-const REQUESTS_MAX: u64 = 1 << 28;
+const ROW_INCREASE_MAX: u64 = 1 << 28;
 
 /// Turns an instance's successive scrapes into per-interval counter increases and gauge values.
 #[derive(Debug)]
@@ -89,7 +89,7 @@ impl InstanceScrapes {
             is_pending: false,
             is_expensive: false,
             error: None,
-            window: Window::new(LONG_WINDOW + MINUTE),
+            window: Window::new(LONG_WINDOW + INTERVALS_PER_MINUTE),
             last_scrape: None,
             consecutive_discards: 0,
             consecutive_failures: 0,
@@ -130,15 +130,15 @@ impl InstanceScrapes {
                 .filter(|(metric, _)| !metric.is_counter()),
         );
 
-        if let Some((earlier_at, earlier)) = &self.last_scrape {
-            let increase = scrape.since(earlier).filter(|increase| {
+        if let Some((previous_at, previous_scrape)) = &self.last_scrape {
+            let increase = scrape.since(previous_scrape).filter(|increase| {
                 increase
                     .requests
                     .rows()
-                    .all(|row| row.sums.requests < REQUESTS_MAX)
+                    .all(|row| row.sums.requests < ROW_INCREASE_MAX)
             });
             if let Some(increase) = increase {
-                entry.seconds += at.saturating_sub(*earlier_at).as_secs_f64();
+                entry.seconds += at.saturating_sub(*previous_at).as_secs_f64();
                 entry.requests += if increase.served.is_some() {
                     increase.requests.requests() as f64
                 } else {
@@ -157,9 +157,9 @@ impl InstanceScrapes {
             } else {
                 entry.discarded += 1;
                 self.consecutive_discards += 1;
-                if self.consecutive_discards <= CONSECUTIVE_DISCARDS_MAX
-                    && !scrape.has_restarted(earlier)
-                {
+                let may_be_another_worker = self.consecutive_discards <= CONSECUTIVE_DISCARDS_MAX
+                    && !scrape.has_restarted(previous_scrape);
+                if may_be_another_worker {
                     return;
                 }
             }

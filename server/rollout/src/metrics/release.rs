@@ -8,11 +8,12 @@ use trimtab_registry::name::InstanceId;
 
 use super::instance::{InstanceScrapes, IntervalScrapes};
 use crate::finding::{MetricsGap, NoData, ScrapeFailure};
-use crate::step::{LONG_WINDOW, MINUTE};
+use crate::step::{INTERVALS_PER_MINUTE, LONG_WINDOW};
 
 /// A JVM counts as warming up while its JIT compilation time exceeds this fraction of its CPU time.
 const COMPILER_FRACTION_MAX: f64 = 0.1;
 
+/// One release's instance metrics, and how reliable they are.
 #[derive(Debug, Default)]
 pub(crate) struct ReleaseMetrics {
     /// Number of scraped instances.
@@ -30,7 +31,7 @@ pub(crate) struct ReleaseMetrics {
     /// Time covered by the window's scrapes, summed over all instances.
     pub(crate) seconds: f64,
     /// Median gauge values across instances.
-    pub(crate) gauges: BTreeMap<Metric, Gauge>,
+    pub(crate) gauges: BTreeMap<Metric, GaugeTrend>,
     exports_request_counts: bool,
 }
 
@@ -43,10 +44,10 @@ pub(crate) struct Usage {
 
 /// A gauge's minimum during the window's first, second-to-last and last minute.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Gauge {
-    pub(crate) first: f64,
-    pub(crate) recent: f64,
-    pub(crate) now: f64,
+pub(crate) struct GaugeTrend {
+    pub(crate) first_minute: f64,
+    pub(crate) previous_minute: f64,
+    pub(crate) last_minute: f64,
 }
 
 impl ReleaseMetrics {
@@ -78,17 +79,20 @@ impl ReleaseMetrics {
             }
         }
 
-        release.is_unresponsive |= failed > succeeded;
-        release.is_unusable =
-            failed > succeeded || succeeded == 0 || 2 * multi_worker_instances > release.instances;
+        let is_mostly_failing = failed > succeeded;
+        let is_mostly_multi_worker = 2 * multi_worker_instances > release.instances;
+        release.is_unresponsive |= is_mostly_failing;
+        release.is_unusable = is_mostly_failing || succeeded == 0 || is_mostly_multi_worker;
 
         // Prefer to report an instance that is currently unreadable. Occasional errors are ignored
         // as long as most scrapes succeed and every instance is readable.
         let has_no_scrapes = succeeded == 0 && multi_worker_instances == 0;
-        let errors = instances.clone().filter_map(|(id, instance)| {
-            Some((instance.is_unreadable(), id, instance.error.as_ref()?))
-        });
-        if let Some((_, id, error)) = errors.max_by_key(|(is_unreadable, ..)| *is_unreadable)
+        let failing_instance = instances
+            .clone()
+            .filter(|(_, instance)| instance.error.is_some())
+            .max_by_key(|(_, instance)| instance.is_unreadable());
+        if let Some((id, instance)) = failing_instance
+            && let Some(error) = &instance.error
             && (release.is_unresponsive || has_no_scrapes)
         {
             release.problem = Some(ScrapeFailure::Unreadable(id.clone(), error.to_string()));
@@ -153,27 +157,32 @@ impl Usage {
 }
 
 /// Returns the field-wise median, or `None` if `gauges` is empty.
-fn median_gauge(gauges: &[Gauge]) -> Option<Gauge> {
-    Some(Gauge {
-        first: median(gauges.iter().map(|gauge| gauge.first))?,
-        recent: median(gauges.iter().map(|gauge| gauge.recent))?,
-        now: median(gauges.iter().map(|gauge| gauge.now))?,
+fn median_gauge(gauges: &[GaugeTrend]) -> Option<GaugeTrend> {
+    Some(GaugeTrend {
+        first_minute: median(gauges.iter().map(|gauge| gauge.first_minute))?,
+        previous_minute: median(gauges.iter().map(|gauge| gauge.previous_minute))?,
+        last_minute: median(gauges.iter().map(|gauge| gauge.last_minute))?,
     })
 }
 
 /// Summarizes one instance's gauge, or returns `None` if there are too few samples.
 ///
 /// Each value is the minimum over a minute, or over a fifth of the window if that is shorter.
-fn summarize_gauge(instance: &InstanceScrapes, metric: Metric, intervals: u32) -> Option<Gauge> {
+fn summarize_gauge(
+    instance: &InstanceScrapes,
+    metric: Metric,
+    intervals: u32,
+) -> Option<GaugeTrend> {
+    // Newest first.
     let entries = instance.window.last(intervals);
     let values: Vec<_> = entries
         .filter_map(|entry| entry.metrics.get(&metric).copied())
         .collect();
-    let length = (values.len() / 5).clamp(1, MINUTE as usize);
-    let lowest = |minute: &[f64]| minute.iter().copied().fold(f64::MAX, f64::min);
-    Some(Gauge {
-        first: values.windows(length).next_back().map(lowest)?,
-        recent: values.windows(length).nth(length).map(lowest)?,
-        now: values.windows(length).next().map(lowest)?,
+    let length = (values.len() / 5).clamp(1, INTERVALS_PER_MINUTE as usize);
+    let minimum = |minute: &[f64]| minute.iter().copied().fold(f64::MAX, f64::min);
+    Some(GaugeTrend {
+        first_minute: values.windows(length).next_back().map(minimum)?,
+        previous_minute: values.windows(length).nth(length).map(minimum)?,
+        last_minute: values.windows(length).next().map(minimum)?,
     })
 }

@@ -16,10 +16,11 @@ use crate::step::Phase;
 const ALPHA: f64 = 0.001;
 
 /// A method counts as rare if the canary averages fewer than this many requests to it per interval.
-const RARE_REQUESTS: f64 = 2.0;
+const RARE_REQUESTS_PER_INTERVAL: f64 = 2.0;
 
+/// The evidence that one of the canary's fault rates is too high.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Count {
+pub(super) struct FaultTracker {
     #[prost(message, required, tag = "1")]
     pub(super) test: SequentialTest,
     #[prost(message, required, tag = "2")]
@@ -42,7 +43,7 @@ pub(super) struct Totals {
     tolerated: Tally,
 }
 
-impl Count {
+impl FaultTracker {
     pub(super) fn start_step(&mut self) {
         self.test.start_step();
         self.step = Totals::default();
@@ -54,9 +55,9 @@ impl Count {
         threshold: Threshold,
         canary: Breakdown,
         control: Tally,
-        requests: Sides<f64>,
+        split: Option<Sides<f64>>,
     ) -> (Totals, Option<Tolerance>) {
-        let tolerance = self.test.record(threshold, &canary, control, requests);
+        let tolerance = self.test.record(threshold, &canary, control, split);
         let tolerated =
             tolerance.map(|tolerance| Tally::new(tolerance.rate, 1.0) * canary.all.requests);
         let totals = Totals {
@@ -78,10 +79,12 @@ impl Count {
     pub(super) fn is_rare_and_worse(&self, context: &Context<'_>) -> bool {
         let clock = context.clock;
         let step = context.step;
+        // The timer can advance by several intervals at once, skipping over an exact multiple.
         let is_due = step.phase == Phase::Bake
             && context.is_step_time_elapsed()
-            && clock.counted % step.intervals < clock.added;
-        let is_rare = self.step.canary.all.requests < RARE_REQUESTS * f64::from(clock.counted);
+            && clock.counted_intervals % step.intervals < clock.added_intervals;
+        let is_rare = self.step.canary.all.requests
+            < RARE_REQUESTS_PER_INTERVAL * f64::from(clock.counted_intervals);
         is_due && is_rare && self.step.is_worse()
     }
 
@@ -118,19 +121,19 @@ impl Totals {
     /// Returns whether the canary significantly exceeds the threshold, even without its worst
     /// segment.
     pub(super) fn is_significantly_above_threshold(&self) -> bool {
-        let rest = self.canary.without_worst();
+        let canary = self.canary.without_worst();
         self.threshold()
-            .is_some_and(|rate| significantly_exceeds(rest.total, rate * rest.requests))
+            .is_some_and(|rate| significantly_exceeds(canary.total, rate * canary.requests))
     }
 
     /// Returns whether a one-off test shows that the canary is worse, even without its worst
     /// segment.
     pub(super) fn is_worse(&self) -> bool {
-        let rest = self.canary.without_worst();
+        let canary = self.canary.without_worst();
         let control = self.control;
         self.threshold()
-            .is_some_and(|highest| rest.mean() > Some(highest))
-            && rest.to_rate().p_value_above(control.to_rate()) < ALPHA
+            .is_some_and(|threshold| canary.mean() > Some(threshold))
+            && canary.to_rate().p_value_above(control.to_rate()) < ALPHA
     }
 
     /// Returns whether the canary is significantly worse than the control and could be above the
@@ -138,7 +141,7 @@ impl Totals {
     pub(super) fn may_exceed_threshold(&self) -> bool {
         let canary = self.canary.without_outlier();
         self.threshold()
-            .is_some_and(|highest| canary.upper_bound() > highest)
+            .is_some_and(|threshold| canary.upper_bound() > threshold)
             && canary.to_rate().p_value_above(self.control.to_rate()) < ALPHA
     }
 

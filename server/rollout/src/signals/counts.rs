@@ -21,7 +21,7 @@ use trimtab_load::table::{Row, Table};
 use trimtab_load::window::Window;
 
 use self::bake::Bake;
-use super::count::{Count, Totals};
+use super::count::{FaultTracker, Totals};
 use super::{Comparison, EVIDENCE_THRESHOLD};
 use crate::assessment::{Assessment, Classification, Context, with_one_point_margin};
 use crate::finding::{Errors, Finding, NoData};
@@ -30,15 +30,17 @@ use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, SEGMENTS_MAX, Tally, is_bucket_set};
-use crate::step::{DECAY, MINUTE, Phase};
+use crate::step::{DECAY, INTERVALS_PER_MINUTE, Phase};
 
-/// Maximum number of methods, and of segments per count, in a checkpoint. Checkpoints are written
-/// often, so they must stay small.
-const STORED_MAX: usize = 3;
+/// Maximum number of methods in a checkpoint. Checkpoints are written often, so must stay small.
+const STORED_METHODS_MAX: usize = 3;
+
+/// Maximum number of segments that a checkpoint stores for each fault rate.
+const STORED_SEGMENTS_MAX: usize = 3;
 
 /// If an interval has fewer requests than this, the traffic split is estimated from the route's
 /// weights. The observed request counts would be too noisy.
-const FEW_REQUESTS: u64 = 20;
+const OBSERVED_SPLIT_REQUESTS_MIN: u64 = 20;
 
 /// A made-up request total, used to express the route's weights as request counts. It's so large
 /// that subtracting one segment's real requests doesn't change the ratio.
@@ -47,40 +49,43 @@ const NOMINAL_REQUESTS: f64 = 1e9;
 /// Once the evidence exceeds this level, every further increase is checkpointed immediately.
 const STORED_EVIDENCE_MIN: f64 = 0.5;
 
-/// A signal's fractions of the allowed false rollback probability. `all` goes to the overall test,
-/// and `methods` is divided among the per-method tests.
+/// A signal's shares of the false rollback budget.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Weights {
+    /// The overall test's share.
     pub(super) all: f64,
+    /// The share that is divided among the per-method tests.
     pub(super) methods: f64,
 }
 
+/// Compares how often one kind of [`Fault`] occurs in the canary and the control.
 #[derive(Debug)]
 pub(super) struct Counts {
     name: &'static str,
     fault: Fault,
     weights: Weights,
     settings: Settings,
-    state: State,
+    state: StoredState,
     last_minute: Window<Totals>,
     outliers: Sides<Outliers>,
     /// The control's recent faults, by bucket set.
-    control_users: Breakdown,
+    control_bucket_sets: Breakdown,
     /// The canary's faults in this step, by method and status. This field and the next two are only
     /// used in messages.
     statuses: Table,
     /// The canary's faults in this step, by caller.
-    identities: BTreeMap<String, u64>,
+    faults_by_caller: BTreeMap<String, u64>,
     /// Requests in this step that couldn't reach the canary.
-    unreachable: u64,
+    unreachable_requests: u64,
 }
 
+/// The part of the signal that is checkpointed, and so survives a leader change.
 #[derive(Clone, Message)]
-struct State {
+struct StoredState {
     #[prost(message, required, tag = "1")]
-    all: Count,
+    all: FaultTracker,
     #[prost(btree_map = "string, message", tag = "2")]
-    methods: BTreeMap<String, Count>,
+    methods: BTreeMap<String, FaultTracker>,
     #[prost(message, required, tag = "3")]
     bake: Bake,
 }
@@ -94,15 +99,15 @@ struct StrongestTest<'a> {
 
 impl Comparison for Counts {
     fn start_step(&mut self) {
-        let State { all, methods, bake } = &mut self.state;
+        let StoredState { all, methods, bake } = &mut self.state;
         for count in methods.values_mut().chain([all]) {
             count.start_step();
         }
         bake.start_step();
         self.last_minute.clear();
         self.statuses = Table::default();
-        self.identities.clear();
-        self.unreachable = 0;
+        self.faults_by_caller.clear();
+        self.unreachable_requests = 0;
     }
 
     fn record(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
@@ -113,6 +118,7 @@ impl Comparison for Counts {
         let evidence_before = self.strongest_test(context).evidence;
         if interval.requests() > 0 {
             self.record_overall(context, interval);
+            self.record_callers(interval);
             self.record_methods(context, interval);
         }
 
@@ -134,12 +140,14 @@ impl Comparison for Counts {
         let mut methods: Vec<_> = std::mem::take(&mut state.methods).into_iter().collect();
         methods.retain(|(_, count)| count.step.excess() > 0.0);
         methods.sort_by(|(_, a), (_, b)| b.test.evidence().total_cmp(&a.test.evidence()));
-        state.methods.extend(methods.into_iter().take(STORED_MAX));
+        state
+            .methods
+            .extend(methods.into_iter().take(STORED_METHODS_MAX));
 
         for count in state.methods.values_mut().chain([&mut state.all]) {
-            count.keep_worst(STORED_MAX);
+            count.keep_worst(STORED_SEGMENTS_MAX);
         }
-        state.bake.failures.keep_largest_totals(STORED_MAX);
+        state.bake.failures.keep_largest_totals(STORED_SEGMENTS_MAX);
         state.encode_to_vec()
     }
 }
@@ -157,13 +165,13 @@ impl Counts {
             fault,
             weights,
             settings,
-            state: State::decode(state).unwrap_or_default(),
-            last_minute: Window::new(MINUTE),
+            state: StoredState::decode(state).unwrap_or_default(),
+            last_minute: Window::new(INTERVALS_PER_MINUTE),
             outliers: Sides::default(),
-            control_users: Breakdown::default(),
+            control_bucket_sets: Breakdown::default(),
             statuses: Table::default(),
-            identities: BTreeMap::new(),
-            unreachable: 0,
+            faults_by_caller: BTreeMap::new(),
+            unreachable_requests: 0,
         }
     }
 
@@ -179,21 +187,21 @@ impl Counts {
             // are reported immediately, but successful streams are only reported on completion,
             // which would skew the rate after a shift.
             faults.all.requests =
-                (faults.all.requests + sample.opened.round()).max(faults.all.total);
+                (faults.all.requests + sample.in_flight_change.round()).max(faults.all.total);
             faults
         });
 
         let control = self.record_control_faults(&faults.control);
-        let requests = self.expected_split(
+        let split = self.expected_split(
             context,
             interval,
             Sides::new(faults.canary.all.requests, control.requests),
         );
         let threshold = self.settings.threshold;
-        let (totals, tolerance) =
-            self.state
-                .all
-                .record(threshold, faults.canary, control, requests);
+        let (totals, tolerance) = self
+            .state
+            .all
+            .record(threshold, faults.canary, control, split);
         if self.fault == Fault::Failure {
             let bake = &mut self.state.bake;
             bake.record(&totals.canary, tolerance, threshold);
@@ -207,12 +215,19 @@ impl Counts {
                 self.last_minute.push(totals);
             }
         }
+    }
 
+    /// Records which callers saw the canary's faults, and how many requests couldn't reach it.
+    fn record_callers(&mut self, interval: &Interval) {
         let canary = &interval.sides.canary;
-        self.unreachable = self.unreachable.saturating_add(canary.load.unreachable);
+        self.unreachable_requests = self
+            .unreachable_requests
+            .saturating_add(canary.load.unreachable);
         for (identity, load) in &canary.identities {
-            if self.identities.len() < SEGMENTS_MAX || self.identities.contains_key(identity) {
-                *self.identities.entry(identity.clone()).or_default() +=
+            if self.faults_by_caller.len() < SEGMENTS_MAX
+                || self.faults_by_caller.contains_key(identity)
+            {
+                *self.faults_by_caller.entry(identity.clone()).or_default() +=
                     self.fault.rate(load).faults;
             }
         }
@@ -225,11 +240,11 @@ impl Counts {
     fn record_control_faults(&mut self, control: &Breakdown) -> Tally {
         let mut recent = control.clone();
         recent.segments.retain(|segment, _| is_bucket_set(*segment));
-        recent.merge(&self.control_users, DECAY);
-        self.control_users = recent;
+        recent.merge(&self.control_bucket_sets, DECAY);
+        self.control_bucket_sets = recent;
 
-        match self.control_users.outlier() {
-            Some(users) => control.without(users),
+        match self.control_bucket_sets.outlier() {
+            Some(bucket_set) => control.without(bucket_set),
             None => control.all - self.outliers.control.outlier_tally(control),
         }
     }
@@ -237,19 +252,19 @@ impl Counts {
     /// Returns how the interval's faults would be split between canary and control if the releases
     /// were identical. The two values express a ratio.
     ///
-    /// Both values are 0 if the interval shouldn't count as evidence.
+    /// Returns `None` if the interval shouldn't count as evidence.
     fn expected_split(
         &self,
         context: &Context<'_>,
         interval: &Interval,
         requests: Sides<f64>,
-    ) -> Sides<f64> {
+    ) -> Option<Sides<f64>> {
         // After the bake, the canary's higher load can cause some errors, but is unlikely to make
         // most requests fail. Only collect evidence if the last minute's fault rate is above 50%.
         if context.step.phase > Phase::Bake
             && self.last_minute_totals().canary.all.mean() <= Some(0.5)
         {
-            return Sides::default();
+            return None;
         }
 
         // At low traffic, one release often receives no requests and the test would learn nothing,
@@ -257,11 +272,15 @@ impl Counts {
         let is_sticky = Side::BOTH
             .iter()
             .any(|side| interval.sides[*side].load.sticky_requests > 0);
-        if interval.requests() < FEW_REQUESTS && !is_sticky && context.origin != Origin::Instances {
+        if interval.requests() < OBSERVED_SPLIT_REQUESTS_MIN
+            && !is_sticky
+            && context.origin != Origin::Instances
+        {
             let share = context.step.fraction();
-            return Sides::new(share, 1.0 - share).map(|fraction| NOMINAL_REQUESTS * fraction);
+            let fractions = Sides::new(share, 1.0 - share);
+            return Some(fractions.map(|fraction| NOMINAL_REQUESTS * fraction));
         }
-        requests
+        Some(requests)
     }
 
     fn record_methods(&mut self, context: &Context<'_>, interval: &Interval) {
@@ -271,7 +290,9 @@ impl Counts {
         // aren't broken down by instance, so the only way to do that is to skip the whole interval.
         let is_skipped = interval.sides.canary.cold_start_errors > 0
             || self.outliers.canary.candidates().next().is_some();
-        let requests = self.expected_split(
+
+        // Use the traffic across all methods, since only one release may have served a rare one.
+        let split = self.expected_split(
             context,
             interval,
             tables.map(|table| table.requests() as f64),
@@ -303,27 +324,27 @@ impl Counts {
             }
             if !is_skipped {
                 let threshold = with_one_point_margin(self.settings.threshold);
-                count.record(threshold, faults.canary, faults.control.all, requests);
+                count.record(threshold, faults.canary, faults.control.all, split);
             }
         }
     }
 
     fn strongest_test(&self, context: &Context<'_>) -> StrongestTest<'_> {
-        let mut strongest = self.weights.all * self.state.all.test.evidence();
+        let mut strongest_evidence = self.weights.all * self.state.all.test.evidence();
         let mut strongest_method = None;
         for (method, count) in &self.state.methods {
             let evidence = self.weights.methods / METHODS_MAX as f64 * count.test.evidence();
-            if evidence > strongest {
-                strongest = evidence;
+            if evidence > strongest_evidence {
+                strongest_evidence = evidence;
                 strongest_method = Some(method.as_str());
             }
         }
 
         // Apply a Bonferroni correction, since each service is another opportunity for a false
         // rollback.
-        strongest /= context.rollout.canaries.len() as f64;
+        strongest_evidence /= context.rollout.canaries.len() as f64;
         StrongestTest {
-            evidence: strongest,
+            evidence: strongest_evidence,
             method: strongest_method,
         }
     }
@@ -335,7 +356,7 @@ impl Counts {
     }
 
     fn report_worse(&self, method: Option<&str>) -> Assessment {
-        let method = method.or_else(|| self.main_method());
+        let method = method.or_else(|| self.responsible_method());
         let mut assessment = self.report(Classification::WorseCount, method);
 
         let count = method
@@ -345,11 +366,14 @@ impl Counts {
             assessment.add_finding(Errors::WithEarlierSteps(count.all_steps));
         }
 
-        if self.fault == Fault::Failure && self.unreachable > 0 {
-            assessment.add_finding(Errors::Unreachable(self.unreachable));
+        if self.fault == Fault::Failure && self.unreachable_requests > 0 {
+            assessment.add_finding(Errors::Unreachable(self.unreachable_requests));
         }
-        let identities = self.identities.iter().filter(|(_, faults)| **faults > 0);
-        if let Some((identity, _)) = identities.max_by_key(|(_, faults)| **faults) {
+        let callers = self
+            .faults_by_caller
+            .iter()
+            .filter(|(_, faults)| **faults > 0);
+        if let Some((identity, _)) = callers.max_by_key(|(_, faults)| **faults) {
             assessment.add_finding(Errors::TopCaller(identity.clone()));
         }
 
@@ -375,7 +399,7 @@ impl Counts {
             } else {
                 Classification::Inconclusive
             };
-            return self.report(classification, self.main_method());
+            return self.report(classification, self.responsible_method());
         } else if let Some(missing) = self.unmet_bake_requirement(context) {
             missing
         } else if step.canary.all.requests == 0.0 {
@@ -427,9 +451,9 @@ impl Counts {
         } else if self.fault != Fault::Failure {
             None
         } else if low_traffic::is_low_traffic(context) {
-            low_traffic::missing_requests(context, step)
+            low_traffic::assess_sample_sizes(context, step)
         } else {
-            self.state.bake.insufficient_evidence(step)
+            self.state.bake.assess_upper_bound(step)
         }
     }
 

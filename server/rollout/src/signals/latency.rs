@@ -16,7 +16,9 @@ use trimtab_registry::rollout::SAFE_SHARE_MAX;
 use self::tail::Tails;
 use super::Comparison;
 use super::means::Assessor;
-use super::series::{MeanComparison, Measurements, Observation, Rule, Scope, Series};
+use super::series::{
+    ALL_AGES, MeanComparison, Measurements, Observation, Rule, Scope, Series, SeverityCap,
+};
 use crate::assessment::{Assessment, Classification, Context};
 use crate::finding::{Caveat, NoData, Quantity};
 use crate::interval::{Interval, Origin};
@@ -50,7 +52,7 @@ const BODY_MS_MAX: f64 = 100.0;
 pub(super) struct Latency {
     settings: Settings,
     /// The control's body transfer time per method, in milliseconds.
-    bodies: BTreeMap<Method, Tally>,
+    body_times: BTreeMap<Method, Tally>,
     step: StepWindows,
     assessor: Assessor,
 }
@@ -78,7 +80,7 @@ impl Comparison for Latency {
             self.step.record(context, interval);
         }
 
-        let mean_rule = self.rule(context);
+        let mean_rule = self.mean_rule(context);
         let mut detail_rule = Rule {
             scope: Scope::Detail,
             ..mean_rule.clone()
@@ -90,21 +92,26 @@ impl Comparison for Latency {
         };
 
         let outlier = self.slow_instance(context);
-        self.exclude_worst_instance(&mut comparison, outlier.clone());
+        self.downgrade_if_one_instance(&mut comparison, outlier.clone());
         // Per-method latencies and percentiles aren't broken down by instance, so a slow instance
         // can't be excluded. While any instance is slow, cap those comparisons at inconclusive.
-        detail_rule.caveat = outlier.map(|outlier| (Classification::Inconclusive, outlier));
+        detail_rule.cap =
+            outlier.map(|outlier| SeverityCap::new(Classification::Inconclusive, outlier));
 
         let mut comparisons = vec![comparison];
         // Percentiles cover all methods, so skip them if the plan ignores any method.
         if self.settings.ignored_methods.is_empty() {
-            let means = || {
+            let adjusted_means = || {
                 self.step
                     .all
                     .most_favorable_view(context, &mean_rule)
-                    .values(0..u32::MAX)
+                    .values(ALL_AGES)
             };
-            comparisons.extend(self.step.tails.compare(context, &detail_rule, means));
+            comparisons.extend(
+                self.step
+                    .tails
+                    .compare(context, &detail_rule, adjusted_means),
+            );
         }
 
         // Skip "other", whose request mix can differ between the releases.
@@ -137,7 +144,7 @@ impl Latency {
     pub(super) fn new(signal: &'static str, settings: Settings) -> Self {
         Self {
             settings,
-            bodies: BTreeMap::new(),
+            body_times: BTreeMap::new(),
             step: StepWindows::new(),
             assessor: Assessor::new(signal),
         }
@@ -156,20 +163,20 @@ impl Latency {
         let mut all = Observation::default();
         for name in names {
             let has_capacity =
-                self.bodies.len() < COMBINED_METHODS_MAX || self.bodies.contains_key(name);
+                self.body_times.len() < COMBINED_METHODS_MAX || self.body_times.contains_key(name);
             if !has_capacity || self.settings.ignores(name) {
                 continue;
             }
 
             let control: Sums = tables.control.rows_for(name).iter().filter(is_timed).sum();
-            let body = self.bodies.entry(name.clone()).or_default();
-            *body += Tally::new(control.body_micros as f64 / 1e3, control.requests as f64);
-            let counts_body = body.mean().is_some_and(|mean| mean < BODY_MS_MAX);
+            let body_time = self.body_times.entry(name.clone()).or_default();
+            *body_time += Tally::new(control.body_micros as f64 / 1e3, control.requests as f64);
+            let includes_body = body_time.mean().is_some_and(|mean| mean < BODY_MS_MAX);
 
             let latencies = tables.map(|table| {
                 let mut latencies = Breakdown::default();
                 for Row { set, sums, .. } in table.rows_for(name).iter().filter(is_timed) {
-                    let body_micros = if counts_body { sums.body_micros } else { 0 };
+                    let body_micros = if includes_body { sums.body_micros } else { 0 };
                     let micros = sums.micros as f64 + body_micros as f64;
                     latencies.add(*set, Tally::new(micros / 1e3, sums.requests as f64));
                 }
@@ -177,23 +184,23 @@ impl Latency {
             });
 
             let series = self.step.methods.entry(name.clone()).or_default();
-            if let Some(observation) = series.record(context.clock.seen, &latencies) {
+            if let Some(observation) = series.record(context.clock.observed_intervals, &latencies) {
                 all.merge(observation);
             }
         }
-        self.step.all.push(context.clock.seen, all);
+        self.step.all.push(context.clock.observed_intervals, all);
     }
 
     /// Returns the rule for overall mean latency in this step.
-    fn rule(&self, context: &Context<'_>) -> Rule {
+    fn mean_rule(&self, context: &Context<'_>) -> Rule {
         let ratio = match context.step.phase {
             Phase::Bake => 1.0,
             Phase::BeforeBake if context.step.share >= SAFE_SHARE_MAX => RATIO_NEAR_BAKE,
-            _ => RATIO_OUTSIDE_BAKE,
+            Phase::BeforeBake | Phase::AfterBake | Phase::FullTraffic => RATIO_OUTSIDE_BAKE,
         };
         let threshold = self.settings.threshold.at_least(Threshold::new(ratio, 0.0));
         Rule {
-            allowance: compile_ms(context).unwrap_or(0.0),
+            allowance: compilation_allowance_ms(context).unwrap_or(0.0),
             ..Rule::new(
                 "mean",
                 Quantity::Latency,
@@ -204,7 +211,7 @@ impl Latency {
     }
 
     /// Downgrades the result to inconclusive if the mean would pass without the slowest instance.
-    fn exclude_worst_instance(&self, mean: &mut MeanComparison, outlier: Option<Caveat>) {
+    fn downgrade_if_one_instance(&self, mean: &mut MeanComparison, outlier: Option<Caveat>) {
         if mean.classification < Classification::Inconclusive {
             return;
         }
@@ -226,15 +233,15 @@ impl Latency {
         // Reuse `Sides`, with the instance as the canary and its peers as the control.
         let means = |latencies: &Breakdown, segment| {
             let instance = latencies.segments.get(&segment)?.mean();
-            let others = latencies.without(segment).mean();
-            Sides::new(instance, others).both()
+            let peers = latencies.without(segment).mean();
+            Sides::new(instance, peers).both()
         };
 
         let all: Breakdown = window.iter().sum();
         let segment = all.worst()?;
         let Sides {
             canary: slowest,
-            control: others,
+            control: peers,
         } = means(&all, segment)?;
 
         let intervals = || -> Vec<_> {
@@ -243,7 +250,7 @@ impl Latency {
                 .filter_map(|interval| means(interval, segment))
                 .collect()
         };
-        let is_significant = slowest > self.settings.threshold.above(others)
+        let is_significant = slowest > self.settings.threshold.above(peers)
             && sign_test::p_value(&intervals()) < SLOW_INSTANCE_ALPHA;
         if !is_significant {
             return None;
@@ -258,7 +265,7 @@ impl Latency {
         Some(Caveat::SlowInstance {
             instance: id.clone(),
             instance_ms: slowest,
-            others_ms: others,
+            peer_ms: peers,
         })
     }
 
@@ -269,7 +276,10 @@ impl Latency {
         let rule = Rule {
             name: "estimated mean".to_owned(),
             quantity: Quantity::EstimatedLatency,
-            caveat: Some((Classification::Inconclusive, Caveat::Estimated)),
+            cap: Some(SeverityCap::new(
+                Classification::Inconclusive,
+                Caveat::Estimated,
+            )),
             ..detail_rule
         };
         let estimate = self.step.estimate.compare(context, &rule);
@@ -295,7 +305,7 @@ impl StepWindows {
     }
 
     fn record(&mut self, context: &Context<'_>, interval: &Interval) {
-        let now = context.clock.seen;
+        let now = context.clock.observed_intervals;
         let loads = interval.sides.as_ref().map(|sample| &sample.load);
         self.tails.record(now, loads);
 
@@ -329,7 +339,7 @@ impl StepWindows {
 ///
 /// Compilation can explain at most this much extra latency, so the value is added to the latency
 /// threshold.
-fn compile_ms(context: &Context<'_>) -> Option<f64> {
+fn compilation_allowance_ms(context: &Context<'_>) -> Option<f64> {
     if !context.metrics.canary.is_compiling() {
         return None;
     }

@@ -38,6 +38,7 @@ pub(crate) struct MeanSample {
     pub(super) sides: Sides<Breakdown>,
 }
 
+/// A signal that compares each of the means that its [`ObserveFn`] samples.
 #[derive(Debug)]
 pub(super) struct Means {
     observe: ObserveFn,
@@ -76,14 +77,16 @@ impl Comparison for Means {
     }
 
     fn record(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
-        let observed = (self.observe)(context, interval, &self.settings);
-        let mut blocker = observed.as_ref().err().cloned();
-        for MeanSample { rule, sides } in observed.into_iter().flatten() {
+        let (samples, mut blocker) = match (self.observe)(context, interval, &self.settings) {
+            Ok(samples) => (samples, None),
+            Err(reason) => (Vec::new(), Some(reason)),
+        };
+        for MeanSample { rule, sides } in samples {
             if self.series.len() < COMBINED_METHODS_MAX || self.series.contains_key(&rule.name) {
                 let entry = self.series.entry(rule.name.clone());
                 let (stored_rule, series) =
                     entry.or_insert_with(|| (rule.clone(), Series::default()));
-                series.record(context.clock.seen, &sides);
+                series.record(context.clock.observed_intervals, &sides);
                 *stored_rule = rule;
             }
         }
@@ -128,32 +131,32 @@ impl Assessor {
         }
 
         let mut assessment = match (comparisons.first(), blocker) {
-            (Some(first), ..) if first.classification > Classification::Skipped => {
-                self.report(first)
+            (Some(worst), _) if worst.classification > Classification::Skipped => {
+                self.report(worst)
             }
             (_, Some(blocker)) => Assessment::new(Classification::Skipped, blocker),
-            (first, None) => Assessment {
-                classification: first.map_or(Classification::Pass, |first| first.classification),
+            (worst, None) => Assessment {
+                classification: worst.map_or(Classification::Pass, |worst| worst.classification),
                 ..Assessment::default()
             },
         };
 
         // Omit per-method caveats. With 20 methods, a few always exceed the threshold by chance.
-        let (methods, others): (Vec<_>, Vec<_>) = comparisons
+        let (methods, service_wide): (Vec<_>, Vec<_>) = comparisons
             .iter()
             .partition(|comparison| comparison.rule.scope == Scope::Method);
         if assessment.classification <= Classification::Skipped {
-            for comparison in &others {
+            for comparison in &service_wide {
                 if let Some(caveat) = caveat_finding(comparison) {
                     assessment.add_finding(caveat);
                 }
             }
         }
         if assessment.classification == Classification::Pass {
-            assessment.findings.extend(rare_methods(&methods));
+            assessment.findings.extend(rare_methods_finding(&methods));
         }
 
-        let listed = comparisons
+        let listed_comparisons = comparisons
             .iter()
             .enumerate()
             .filter(|(index, comparison)| {
@@ -161,7 +164,7 @@ impl Assessor {
                     && *index < LISTED_METHODS_MAX;
                 comparison.rule.scope != Scope::Method || is_among_worst
             });
-        assessment.metrics = listed
+        assessment.metrics = listed_comparisons
             .map(|(_, comparison)| comparison.metric.clone())
             .collect();
         assessment
@@ -202,7 +205,7 @@ fn caveat_finding(comparison: &MeanComparison) -> Option<Mean> {
 }
 
 /// Lists the methods that had too few requests to compare.
-fn rare_methods(methods: &[&MeanComparison]) -> Option<Finding> {
+fn rare_methods_finding(methods: &[&MeanComparison]) -> Option<Finding> {
     let rare = methods
         .iter()
         .filter(|comparison| !comparison.has_enough_data);

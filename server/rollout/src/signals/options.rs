@@ -50,7 +50,7 @@ pub fn check_options(plan: &Plan) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Checks one `--threshold`, such as `latency=2x`.
+/// Validates the signal and limit of a `--threshold`, such as `latency=2x`.
 fn check_threshold(entry: &str) -> Result<(), Invalid> {
     let parsed = entry
         .parse::<SignalThreshold>()
@@ -74,7 +74,7 @@ fn check_threshold(entry: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Checks one `--ignore`, such as `response-size` or `success-rate:GET /items/*`.
+/// Validates the signal and scope of an `--ignore`, such as `success-rate:GET /items/*`.
 fn check_ignore(entry: &str) -> Result<(), Invalid> {
     let parsed = entry
         .parse::<IgnoreRule>()
@@ -100,6 +100,7 @@ fn check_ignore(entry: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
+/// Returns whether `name` looks like a method (`GET /items`) or a response feature (`field price`).
 fn is_method_or_feature(name: &str) -> bool {
     let kind = name.split_once(' ').map(|(kind, _)| kind);
     name.contains('/')
@@ -128,7 +129,7 @@ pub(crate) fn signals_for(plan: &Plan) -> impl Iterator<Item = &'static Signal> 
     })
 }
 
-/// Returns the plan's settings for the named signal.
+/// Returns the plan's settings for the named signal, or for the first if the name is unknown.
 pub(crate) fn settings_for(plan: &Plan, name: &str) -> Settings {
     let signal = SIGNALS.iter().find(|signal| signal.name == name);
     signal.unwrap_or(&SIGNALS[0]).settings(plan)
@@ -139,28 +140,28 @@ pub(crate) fn settings_for(plan: &Plan, name: &str) -> Settings {
 ///
 /// Callers report the normalized form. The original is kept because instance metrics may use it.
 fn add_normalized_paths(mut methods: Vec<String>) -> Vec<String> {
-    for given in methods.clone() {
-        if let Some((verb, path)) = given.split_once(' ')
+    for original in methods.clone() {
+        if let Some((verb, path)) = original.split_once(' ')
             && path.starts_with('/')
         {
-            let mut reported = String::new();
-            method::write_http(&mut reported, &verb.to_uppercase(), path);
-            if !methods.contains(&reported) {
-                methods.push(reported);
+            let mut normalized = String::new();
+            method::write_http(&mut normalized, &verb.to_uppercase(), path);
+            if !methods.contains(&normalized) {
+                methods.push(normalized);
             }
         }
     }
     methods
 }
 
-/// Looks up `name` among the `allowed` signals. The error lists the valid names.
+/// Looks up `name` among the signals that pass `is_allowed`. The error lists the valid names.
 fn find_signal(
     field: &str,
     entry: &str,
     name: &str,
-    allowed: fn(&Signal) -> bool,
+    is_allowed: fn(&Signal) -> bool,
 ) -> Result<&'static Signal, Invalid> {
-    let signals = || SIGNALS.iter().filter(|signal| allowed(signal));
+    let signals = || SIGNALS.iter().filter(|signal| is_allowed(signal));
     signals().find(|signal| signal.name == name).ok_or_else(|| {
         let names: Vec<&str> = signals().map(|signal| signal.name).collect();
         let rule = format!("must name one of these signals: {}", names.join(", "));
@@ -208,7 +209,7 @@ impl Signal {
     fn has_methods(&self) -> bool {
         matches!(
             self.source,
-            Source::Counts(..) | Source::Responses(_) | Source::Latency
+            Source::Counts(..) | Source::Responses { .. } | Source::Latency
         ) || self.name == RESPONSE_SIZE
     }
 

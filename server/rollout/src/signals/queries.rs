@@ -27,13 +27,12 @@ pub(super) struct Queries {
 /// Summary of one query's results in this step.
 #[derive(Clone, Debug, Default)]
 struct QuerySummary {
-    /// Number of windows that returned data.
-    count: usize,
+    windows_with_data: usize,
     /// Whether any window could have shown a regression. This stays `false` if a must-not-fall
     /// query is always 0 for the control, as happens with a misspelled metric.
     can_be_worse: bool,
     /// The last window's error, if it returned no data.
-    problem: Option<QueryError>,
+    last_error: Option<QueryError>,
 }
 
 impl Queries {
@@ -47,19 +46,22 @@ impl Queries {
     /// Returns the query problem that is blocking the step, if any.
     fn blocker(&self, context: &Context<'_>, name: &str) -> Option<QueryError> {
         let QuerySummary {
-            count,
+            windows_with_data,
             can_be_worse,
-            problem,
+            last_error,
         } = self.summaries.get(name).cloned().unwrap_or_default();
 
         let is_bake = context.step.phase == Phase::Bake;
-        match problem {
-            Some(QueryError::Undefined | QueryError::Failed(_)) => problem,
-            Some(_) if is_bake => problem,
-            _ if is_bake && context.is_step_time_elapsed() && count < OBSERVATIONS_MIN => {
-                Some(QueryError::TooFewWindows(count))
+        match last_error {
+            Some(QueryError::Undefined | QueryError::Failed(_)) => last_error,
+            Some(_) if is_bake => last_error,
+            _ if is_bake
+                && context.is_step_time_elapsed()
+                && windows_with_data < OBSERVATIONS_MIN =>
+            {
+                Some(QueryError::TooFewWindows(windows_with_data))
             }
-            _ if is_bake && count > 0 && !can_be_worse => Some(QueryError::CannotFall),
+            _ if is_bake && windows_with_data > 0 && !can_be_worse => Some(QueryError::CannotFall),
             _ => None,
         }
     }
@@ -74,12 +76,12 @@ impl Comparison for Queries {
     fn record(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         for result in &interval.query_results {
             let summary = self.summaries.entry(result.name.clone()).or_default();
-            summary.count += usize::from(result.values.is_ok());
+            summary.windows_with_data += usize::from(result.values.is_ok());
             summary.can_be_worse |= result
                 .values
                 .as_ref()
                 .is_ok_and(|values| !result.must_not_fall || values.control > 0.0);
-            summary.problem = result.values.as_ref().err().cloned();
+            summary.last_error = result.values.as_ref().err().cloned();
         }
 
         let mut assessment = self.means.record(context, interval);
@@ -100,7 +102,7 @@ fn observe(
     interval: &Interval,
     settings: &Settings,
 ) -> Result<Vec<MeanSample>, NoData> {
-    let observed = interval.query_results.iter().filter_map(|result| {
+    let samples = interval.query_results.iter().filter_map(|result| {
         let name = &result.name;
         let values = result.values.as_ref().ok()?;
         let quantity = Quantity::Query(name.clone());
@@ -111,5 +113,5 @@ fn observe(
         let sides = values.map(|value| Tally::new(value, 1.0).into());
         Some(MeanSample { rule, sides })
     });
-    Ok(observed.collect())
+    Ok(samples.collect())
 }

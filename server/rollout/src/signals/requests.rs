@@ -10,7 +10,7 @@ use super::Comparison;
 use super::counts::low_traffic;
 use crate::assessment::{Assessment, Classification, Context, metric};
 use crate::finding::{Finding, NoData};
-use crate::interval::{Interval, Origin, Sample};
+use crate::interval::{Interval, Origin, ReleaseTraffic};
 use crate::sides::Sides;
 use crate::statistics::tally::Tally;
 use crate::step::{DECAY, LONG_WINDOW, Phase, SETTLING, intervals_for};
@@ -23,7 +23,7 @@ const SERVED_MIN: f64 = 0.8;
 
 /// The traffic totals only start to decay once the canary's expected request count exceeds this.
 /// Decaying sooner would leave a sample that is too small and noisy.
-const EXPECTED_MIN: f64 = 500.0;
+const DECAY_AFTER_REQUESTS: f64 = 500.0;
 
 /// Decaying traffic totals for this step.
 ///
@@ -37,12 +37,12 @@ pub(super) struct Requests {
     /// How many requests the canary would be expected to serve if it received only [`SERVED_MIN`]
     /// of its share.
     #[prost(double, tag = "2")]
-    minimum: f64,
-    /// Variance of the count in `minimum`.
+    minimum_served: f64,
+    /// Variance of the count in `minimum_served`.
     #[prost(double, tag = "3")]
     variance: f64,
-    /// Number of intervals in which the canary served significantly less than `minimum`. Reset when
-    /// the shortfall clears.
+    /// Number of intervals in which the canary served significantly less than `minimum_served`.
+    /// Reset when the shortfall clears.
     #[prost(uint32, tag = "4")]
     shortfall_intervals: u32,
     /// The value of `served` at the last shortfall, or `None` if the canary isn't suspected.
@@ -53,7 +53,7 @@ pub(super) struct Requests {
 impl Comparison for Requests {
     fn start_step(&mut self) {
         self.served = Tally::default();
-        self.minimum = 0.0;
+        self.minimum_served = 0.0;
         self.variance = 0.0;
     }
 
@@ -61,7 +61,7 @@ impl Comparison for Requests {
         self.record_traffic(context, interval);
 
         let metrics = &context.metrics;
-        let unreadable = metrics
+        let scrape_failure = metrics
             .canary
             .unresponsive_reason(&metrics.control)
             .map(Finding::NoData);
@@ -69,13 +69,13 @@ impl Comparison for Requests {
             served: tally.total,
             expected: tally.requests,
         });
-        let mut assessment = match unreadable.or(shortfall) {
+        let mut assessment = match scrape_failure.or(shortfall) {
             _ if context.ready.canary.is_empty() => {
                 Assessment::new(Classification::Inconclusive, Finding::NoReadyInstance)
             }
             Some(finding) => Assessment::new(Classification::Suspected, finding),
             None => assess_missing_traffic(context)
-                .or_else(|| too_few_in_step(context))
+                .or_else(|| assess_step_requests(context))
                 .or_else(|| assess_unusable_counts(context))
                 .unwrap_or_default(),
         };
@@ -105,11 +105,12 @@ impl Requests {
         if assess_unusable_counts(context).is_some() {
             *self = Self::default();
         }
-        if context.elapsed == 0
+
+        let is_split_unmeasurable = context.elapsed_intervals == 0
             || context.step.phase == Phase::FullTraffic
             || context.is_connecting
-            || canary.coverage.min(control.coverage) == 0.0
-        {
+            || canary.coverage.min(control.coverage) == 0.0;
+        if is_split_unmeasurable {
             return;
         }
 
@@ -119,18 +120,27 @@ impl Requests {
         // Compute the odds that an observed request went to the canary, given each release's share
         // and scrape coverage.
         let odds = share / (1.0 - share) * canary.coverage / control.coverage;
-        let [expected, minimum] = [odds, SERVED_MIN * odds].map(|odds| odds / (1.0 + odds));
+        let to_probability = |odds: f64| odds / (1.0 + odds);
+        let expected_fraction = to_probability(odds);
+        let minimum_fraction = to_probability(SERVED_MIN * odds);
 
-        let decay = if self.served.requests > EXPECTED_MIN {
+        let decay = if self.served.requests > DECAY_AFTER_REQUESTS {
             DECAY
         } else {
             1.0
         };
-        self.served = self.served * decay + Tally::new(canary_requests, total_requests * expected);
-        self.minimum = self.minimum * decay + total_requests * minimum;
-        self.variance = self.variance * decay + total_requests * minimum * (1.0 - minimum);
+        self.served =
+            self.served * decay + Tally::new(canary_requests, total_requests * expected_fraction);
+        self.minimum_served = self.minimum_served * decay + total_requests * minimum_fraction;
+        self.variance =
+            self.variance * decay + total_requests * minimum_fraction * (1.0 - minimum_fraction);
 
-        let surplus = self.served.total - self.minimum;
+        self.update_shortfall();
+    }
+
+    /// Starts, extends or clears the suspicion that the canary serves less than its share.
+    fn update_shortfall(&mut self) {
+        let surplus = self.served.total - self.minimum_served;
         // Allow two standard deviations, plus three requests to cover very small samples.
         let noise = 2.0 * self.variance.max(0.0).sqrt() + 3.0;
         if surplus < -noise {
@@ -147,14 +157,14 @@ impl Requests {
 }
 
 /// Estimates how many non-sticky requests started during an interval.
-fn started_requests(sample: &Sample) -> f64 {
-    let ended = Load {
+fn started_requests(sample: &ReleaseTraffic) -> f64 {
+    let completed_load = Load {
         requests: sample.load.requests + sample.cold_start_errors,
         ..sample.load
     };
-    let independent = ended.independent_requests() as f64;
-    let fraction = independent / (independent + ended.sticky_requests as f64).max(1.0);
-    independent + fraction * sample.opened
+    let independent = completed_load.independent_requests() as f64;
+    let fraction = independent / (independent + completed_load.sticky_requests as f64).max(1.0);
+    independent + fraction * sample.in_flight_change
 }
 
 fn assess_missing_traffic(context: &Context<'_>) -> Option<Assessment> {
@@ -207,11 +217,11 @@ fn assess_unusable_counts(context: &Context<'_>) -> Option<Assessment> {
 ///
 /// The minimum is waived after five minutes or five times the step duration, whichever comes first.
 /// Advancing to a large share still requires at least one request.
-fn too_few_in_step(context: &Context<'_>) -> Option<Assessment> {
+fn assess_step_requests(context: &Context<'_>) -> Option<Assessment> {
     let plan = &context.rollout.plan;
     let requests = context.requests.canary;
     if context.step.relies_on_baseline {
-        return low_traffic::too_few_requests(context, requests as f64);
+        return low_traffic::assess_canary_requests(context, requests as f64);
     }
 
     let is_next_safe = plan.share(context.step.index + 1) <= SAFE_SHARE_MAX;
@@ -222,7 +232,7 @@ fn too_few_in_step(context: &Context<'_>) -> Option<Assessment> {
     }
 
     let waived_after = LONG_WINDOW.min(5 * intervals_for(plan, plan.step_seconds));
-    let needed = if context.clock.counted < waived_after {
+    let needed = if context.clock.counted_intervals < waived_after {
         REQUESTS_MIN
     } else if is_next_safe {
         return None;

@@ -9,7 +9,7 @@ use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::MetricUnit;
 
 use super::means::MeanSample;
-use super::series::{Rule, Scope};
+use super::series::{Rule, Scope, SeverityCap};
 use crate::assessment::{Classification, Context};
 use crate::finding::{Caveat, NoData, Quantity};
 use crate::interval::Interval;
@@ -20,7 +20,7 @@ use crate::statistics::tally::Tally;
 
 /// CPU time is only compared if the releases' per-instance loads are within this factor of each
 /// other. At different loads, background work skews the CPU time per request.
-const LOAD_FACTOR: f64 = 1.5;
+const LOAD_RATIO_MAX: f64 = 1.5;
 
 /// Gauges that are checked for leaks.
 const GAUGES: [GaugeCheck; 3] = [
@@ -58,17 +58,18 @@ struct GaugeCheck {
 }
 
 /// An interval's samples, or the reason there are none.
-type Observations = Result<Vec<MeanSample>, NoData>;
+type SampleResult = Result<Vec<MeanSample>, NoData>;
 
-pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
+/// Measures CPU time per request, in milliseconds.
+pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> SampleResult {
     let releases = comparable_releases(context)?;
     let rates = releases.map(|release| release.window.requests / release.seconds);
-    let load = rates.canary / rates.control;
+    let load_ratio = rates.canary / rates.control;
     if !has_series(releases, Metric::Cpu) {
         return Err(NoData::NoCpuSeries);
     }
-    if !(1.0 / LOAD_FACTOR..=LOAD_FACTOR).contains(&load) {
-        return Err(NoData::UnequalLoad(load));
+    if !(1.0 / LOAD_RATIO_MAX..=LOAD_RATIO_MAX).contains(&load_ratio) {
+        return Err(NoData::UnequalLoad(load_ratio));
     }
 
     let mut rule = Rule::new(
@@ -78,10 +79,10 @@ pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> O
         settings.threshold,
     );
     if releases.canary.is_compiling() {
-        rule.caveat = Some((Classification::Skipped, Caveat::Compiling));
+        rule.cap = Some(SeverityCap::new(Classification::Skipped, Caveat::Compiling));
     }
 
-    Ok(vec![observe(rule, releases, |release| {
+    Ok(vec![sample_releases(rule, releases, |release| {
         Tally::new(
             1e3 * release.latest.count(Metric::Cpu),
             release.latest.requests,
@@ -97,7 +98,7 @@ pub(super) fn outgoing_requests(
     context: &Context<'_>,
     interval: &Interval,
     settings: &Settings,
-) -> Observations {
+) -> SampleResult {
     let sides = &interval.outgoing;
     let scraped = scraped_outgoing_requests(context, settings);
     if sides.canary.is_empty() || sides.control.is_empty() {
@@ -126,20 +127,23 @@ fn reported_outgoing_requests(interval: &Interval, threshold: Threshold) -> Vec<
                 interval.sides[side].load.requests as f64,
             )
         };
-        let failed =
+        let error_tally =
             |side| Tally::new(requests(side).errors as f64, requests(side).requests as f64);
         [
             detail_sample(
                 per_request_rule(&noun, threshold),
                 Sides::from_fn(per_request_tally),
             ),
-            detail_sample(error_rate_rule(&noun, threshold), Sides::from_fn(failed)),
+            detail_sample(
+                error_rate_rule(&noun, threshold),
+                Sides::from_fn(error_tally),
+            ),
         ]
     });
     samples.collect()
 }
 
-fn scraped_outgoing_requests(context: &Context<'_>, settings: &Settings) -> Observations {
+fn scraped_outgoing_requests(context: &Context<'_>, settings: &Settings) -> SampleResult {
     let releases = comparable_releases(context)?;
     let mut samples = Vec::new();
     let peers = Peer::ALL.into_iter();
@@ -154,7 +158,7 @@ fn scraped_outgoing_requests(context: &Context<'_>, settings: &Settings) -> Obse
         ));
 
         let rule = error_rate_rule(noun, settings.threshold);
-        samples.push(observe(rule, releases, |release| {
+        samples.push(sample_releases(rule, releases, |release| {
             Tally::new(
                 release.latest.count(Metric::Failed(peer)),
                 release.latest.count(outgoing),
@@ -166,7 +170,7 @@ fn scraped_outgoing_requests(context: &Context<'_>, settings: &Settings) -> Obse
 }
 
 /// Checks for leaks. A gauge must be both high and still growing, so a full pool or cache passes.
-pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
+pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -> SampleResult {
     let releases = comparable_releases(context)?;
     let samples = GAUGES.into_iter().filter_map(|check| {
         let metric = check.metric;
@@ -176,25 +180,31 @@ pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -
             settings.threshold.margin,
         );
         let noun = metric.noun();
-        let increase = check.increase_min.max(gauges.control.now / 10.0);
+        let leak_increase = check.increase_min.max(gauges.control.last_minute / 10.0);
         let mut rule = Rule::new(noun, Quantity::Gauge(noun), check.unit, threshold);
+        // Only a gauge's latest value matters.
         rule.age_limit = 1;
 
+        // A leak must show growth overall, and a quarter of that minimum growth recently.
         let gauge = gauges.canary;
-        if gauge.now - gauge.first <= increase {
-            rule.caveat = Some((Classification::Pass, Caveat::NotRising));
-        } else if gauge.now - gauge.recent <= increase / 4.0 {
-            rule.caveat = Some((Classification::Inconclusive, Caveat::MayHaveLeveledOff));
+        if gauge.last_minute - gauge.first_minute <= leak_increase {
+            rule.cap = Some(SeverityCap::new(Classification::Pass, Caveat::NotRising));
+        } else if gauge.last_minute - gauge.previous_minute <= leak_increase / 4.0 {
+            rule.cap = Some(SeverityCap::new(
+                Classification::Inconclusive,
+                Caveat::MayHaveLeveledOff,
+            ));
         }
 
-        let sides = gauges.map(|gauge| Tally::new(gauge.now, 1.0).into());
+        let sides = gauges.map(|gauge| Tally::new(gauge.last_minute, 1.0).into());
         Some(MeanSample { rule, sides })
     });
 
     require_any(samples.collect(), NoData::NoGaugeSeries)
 }
 
-pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
+/// Measures each of the plan's counters per request served.
+pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings) -> SampleResult {
     let releases = comparable_releases(context)?;
     let counters = Selector::parse_all(&context.rollout.plan.counters).unwrap_or_default();
     let samples = counters.iter().enumerate().map(|(index, counter)| {
@@ -203,7 +213,7 @@ pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings)
         sample.rule.must_not_fall = counter.must_not_fall;
 
         // Many exporters create series lazily, so a missing one counts as 0.
-        let missing = match releases.map(|release| release.window.counters.get(&metric)) {
+        let caveat = match releases.map(|release| release.window.counters.get(&metric)) {
             Sides {
                 canary: None,
                 control: None,
@@ -214,7 +224,7 @@ pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings)
             } if !counter.must_not_fall => Caveat::CounterOnlyInControl,
             _ => return sample,
         };
-        sample.rule.caveat = Some((Classification::Skipped, missing));
+        sample.rule.cap = Some(SeverityCap::new(Classification::Skipped, caveat));
         sample
     });
     Ok(samples.collect())
@@ -256,7 +266,7 @@ fn per_request_sample(
     releases: Sides<&ReleaseMetrics>,
     threshold: Threshold,
 ) -> MeanSample {
-    observe(per_request_rule(name, threshold), releases, |release| {
+    sample_releases(per_request_rule(name, threshold), releases, |release| {
         Tally::new(release.latest.count(metric), release.latest.requests)
     })
 }
@@ -281,7 +291,7 @@ fn error_rate_rule(noun: &str, threshold: Threshold) -> Rule {
     )
 }
 
-fn observe(
+fn sample_releases(
     rule: Rule,
     releases: Sides<&ReleaseMetrics>,
     tally: impl Fn(&ReleaseMetrics) -> Tally,
@@ -299,7 +309,7 @@ fn detail_sample(rule: Rule, tallies: Sides<Tally>) -> MeanSample {
 }
 
 /// Returns `Err(otherwise)` if `samples` is empty.
-fn require_any(samples: Vec<MeanSample>, otherwise: NoData) -> Observations {
+fn require_any(samples: Vec<MeanSample>, otherwise: NoData) -> SampleResult {
     if samples.is_empty() {
         Err(otherwise)
     } else {

@@ -16,27 +16,35 @@ use trimtab_load::threshold::Threshold;
 use trimtab_proto::requests::Status;
 use trimtab_proto::requests::method::OTHER;
 
-use super::count::Count;
+use super::count::FaultTracker;
 use super::{Comparison, EVIDENCE_THRESHOLD};
 use crate::assessment::{Assessment, Classification, Context, ControlFeatureLoss};
 use crate::finding::Control;
-use crate::interval::{Interval, Sample};
+use crate::interval::{Interval, ReleaseTraffic};
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally, instance_segment};
-use crate::step::{MINUTE, Phase};
+use crate::step::{INTERVALS_PER_MINUTE, Phase};
 
-/// Limits on the number of `(method, status)` pairs, and on the features tracked for each.
-const KINDS_MAX: usize = COMBINED_METHODS_MAX;
+/// Maximum number of tracked response classes.
+const CLASSES_MAX: usize = COMBINED_METHODS_MAX;
+
+/// Maximum number of features tracked for each response class.
 const FEATURES_MAX: usize = 32;
 
 /// Maximum number of sample rows buffered for one release while the other release has no samples.
-const PENDING_MAX: usize = 256;
+const PENDING_ROWS_MAX: usize = 256;
 
-/// Maximum number of features, and of segments per feature, in a checkpoint. Checkpoints are
-/// written often, so they must stay small.
-const STORED_MAX: usize = 3;
+/// Maximum number of features in a checkpoint. Checkpoints are written often, so must stay small.
+const STORED_FEATURES_MAX: usize = 3;
+
+/// Maximum number of segments that a checkpoint stores for each feature.
+const STORED_SEGMENTS_MAX: usize = 3;
+
+/// The prefix of features that are body fields. Callers include a feature's category in its name,
+/// as in `field price` or `header etag`.
+const FIELD_PREFIX: &str = "field ";
 
 /// Once the evidence exceeds this level, every further increase is checkpointed immediately.
 const STORED_EVIDENCE_MIN: f64 = 0.5;
@@ -48,37 +56,37 @@ const CONTROL_MISSING_THRESHOLD: Threshold = Threshold::new(1.5, 0.25);
 
 /// A feature must be missing from at least this many samples to count as mostly missing. Fewer
 /// omissions may just mean that the feature is optional.
-const MISSING_MIN: f64 = 4.0;
+const OMISSIONS_MIN: f64 = 4.0;
 
 /// Per-interval decay factor. A sum that decays at this rate mostly reflects the last minute.
-const RECENT_DECAY: f64 = 1.0 - 1.0 / MINUTE as f64;
+const RECENT_DECAY: f64 = 1.0 - 1.0 / INTERVALS_PER_MINUTE as f64;
 
 #[derive(Debug)]
 pub(super) struct Responses {
     /// This signal's share of the false rollback budget.
     weight: f64,
     settings: Settings,
-    kinds: BTreeMap<(String, Status), Kind>,
+    classes: BTreeMap<(String, Status), ResponseClass>,
     outliers: Outliers,
     step: StepTotals,
     /// Methods that the canary served in this step, and whether each was sampled.
-    methods: BTreeMap<String, bool>,
+    is_sampled_by_method: BTreeMap<String, bool>,
 }
 
 /// State for the responses that share a method and status.
 #[derive(Debug)]
-struct Kind {
+struct ResponseClass {
     /// Samples buffered until both releases have at least one.
     pending: Sides<Samples>,
     /// The starting state for a newly tracked header, with every sample so far recorded as having
     /// the header. Headers are only tracked once they first go missing, so cloning this accounts
     /// for the earlier samples.
-    never_missing: Count,
-    /// Like `never_missing`, but for body fields.
-    never_missing_field: Count,
-    features: BTreeMap<String, Count>,
+    header_template: FaultTracker,
+    /// Like `header_template`, but for body fields.
+    field_template: FaultTracker,
+    features: BTreeMap<String, FaultTracker>,
     /// How often each feature was missing from recent samples.
-    recent: BTreeMap<String, Sides<Tally>>,
+    recent_omissions: BTreeMap<String, Sides<Tally>>,
     /// This method's recent share of the control's traffic.
     traffic_fraction: Tally,
 }
@@ -96,8 +104,9 @@ struct StepTotals {
     bad_responses: Tally,
 }
 
+/// The part of the signal that is checkpointed, and so survives a leader change.
 #[derive(Clone, PartialEq, Message)]
-struct State {
+struct StoredState {
     #[prost(message, required, tag = "1")]
     step: StepTotals,
     #[prost(message, repeated, tag = "2")]
@@ -108,12 +117,12 @@ struct State {
     /// The list is normally empty. It's never truncated, because the decision depends on the total
     /// traffic affected.
     #[prost(message, repeated, tag = "3")]
-    missing_in_control: Vec<MissingFeature>,
+    missing_in_control: Vec<ControlOmission>,
 }
 
 /// A feature that is missing from the control's responses but not from the canary's.
 #[derive(Clone, PartialEq, Message)]
-struct MissingFeature {
+struct ControlOmission {
     #[prost(string, tag = "1")]
     method: String,
     #[prost(uint32, tag = "2")]
@@ -138,12 +147,12 @@ struct StoredFeature {
     #[prost(string, tag = "3")]
     name: String,
     #[prost(message, required, tag = "4")]
-    count: Count,
+    count: FaultTracker,
 }
 
 /// Where in a response a feature appears.
 #[derive(Clone, Copy, PartialEq)]
-enum Part {
+enum FeatureLocation {
     Headers,
     Body,
 }
@@ -154,21 +163,21 @@ struct Feature<'a> {
     method: &'a str,
     status: Status,
     name: &'a str,
-    count: &'a Count,
+    count: &'a FaultTracker,
 }
 
 impl Comparison for Responses {
     fn start_step(&mut self) {
-        for kind in self.kinds.values_mut() {
-            for count in kind.features.values_mut() {
+        for class in self.classes.values_mut() {
+            for count in class.features.values_mut() {
                 count.start_step();
             }
-            kind.never_missing.start_step();
-            kind.never_missing_field.start_step();
-            kind.pending = Sides::default();
+            class.header_template.start_step();
+            class.field_template.start_step();
+            class.pending = Sides::default();
         }
         self.step = StepTotals::default();
-        self.methods.clear();
+        self.is_sampled_by_method.clear();
     }
 
     fn record(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
@@ -177,19 +186,19 @@ impl Comparison for Responses {
 
         let evidence = self.evidence(context);
         let ranked = self.ranked_features();
-        let find = |predicate: &dyn Fn(&Count) -> bool| {
+        let find = |predicate: &dyn Fn(&FaultTracker) -> bool| {
             ranked.iter().find(|feature| predicate(feature.count))
         };
-        let worse = match ranked.first() {
+        let failing_feature = match ranked.first() {
             Some(first) if evidence >= EVIDENCE_THRESHOLD => Some(first),
             _ => find(&|count| count.is_rare_and_worse(context)),
         };
-        let assessment = if let Some(worse) = worse {
-            self.report_missing_feature(Classification::WorseCount, *worse)
+        let assessment = if let Some(failing_feature) = failing_feature {
+            self.report_missing_feature(Classification::WorseCount, *failing_feature)
         } else if let Some(suspicion) = self.report_faulty_instance() {
             suspicion
-        } else if let Some(inconclusive) = find(&|count| may_be_missing(context, count)) {
-            self.report_missing_feature(Classification::Inconclusive, *inconclusive)
+        } else if let Some(feature) = find(&|count| may_be_missing(context, count)) {
+            self.report_missing_feature(Classification::Inconclusive, *feature)
         } else {
             self.report_samples()
         };
@@ -207,10 +216,10 @@ impl Comparison for Responses {
         let features = self
             .ranked_features()
             .into_iter()
-            .take(STORED_MAX)
+            .take(STORED_FEATURES_MAX)
             .map(|feature| {
                 let mut count = feature.count.clone();
-                count.keep_worst(STORED_MAX);
+                count.keep_worst(STORED_SEGMENTS_MAX);
                 StoredFeature {
                     method: feature.method.to_owned(),
                     status: feature.status.number(),
@@ -218,7 +227,7 @@ impl Comparison for Responses {
                     count,
                 }
             });
-        let state = State {
+        let state = StoredState {
             step: self.step.clone(),
             features: features.collect(),
             missing_in_control: self.missing_in_control().collect(),
@@ -229,38 +238,34 @@ impl Comparison for Responses {
 
 impl Responses {
     pub(super) fn new(weight: f64, settings: Settings, state: &[u8]) -> Self {
-        let state = State::decode(state).unwrap_or_default();
+        let state = StoredState::decode(state).unwrap_or_default();
 
-        let mut kinds = BTreeMap::new();
+        let mut classes = BTreeMap::new();
         for stored in state.features {
             let key = (stored.method, Status::from_number(stored.status));
-            let kind = kinds.entry(key).or_insert_with(Kind::new);
-            kind.features.insert(stored.name, stored.count);
+            let class = classes.entry(key).or_insert_with(ResponseClass::new);
+            class.features.insert(stored.name, stored.count);
         }
-        for missing_feature in state.missing_in_control {
-            let key = (
-                missing_feature.method,
-                Status::from_number(missing_feature.status),
-            );
-            let kind = kinds.entry(key).or_insert_with(Kind::new);
+        for omission in state.missing_in_control {
+            let key = (omission.method, Status::from_number(omission.status));
+            let class = classes.entry(key).or_insert_with(ResponseClass::new);
             // Only entries in `features` are reevaluated. Add one, or the feature would count as
             // missing from the control forever.
-            let count = kind.features.entry(missing_feature.name.clone());
-            count.or_insert_with(|| kind.never_missing.clone());
-            kind.recent.insert(
-                missing_feature.name,
-                Sides::new(missing_feature.canary, missing_feature.control),
-            );
-            kind.traffic_fraction = missing_feature.traffic_fraction;
+            let count = class.features.entry(omission.name.clone());
+            count.or_insert_with(|| class.header_template.clone());
+            class
+                .recent_omissions
+                .insert(omission.name, Sides::new(omission.canary, omission.control));
+            class.traffic_fraction = omission.traffic_fraction;
         }
 
         Self {
             weight,
             settings,
-            kinds,
+            classes,
             outliers: Outliers::default(),
             step: state.step,
-            methods: BTreeMap::new(),
+            is_sampled_by_method: BTreeMap::new(),
         }
     }
 
@@ -268,12 +273,12 @@ impl Responses {
         let canary_samples = self.add_pending(context, interval);
 
         let control = &interval.sides.control;
-        for ((method, _), kind) in &mut self.kinds {
-            kind.compare_pending(&self.settings);
+        for ((method, _), class) in &mut self.classes {
+            class.compare_pending(&self.settings);
 
             let sums: Sums = control.table.rows_for(method).iter().sum();
             let fraction = Tally::new(sums.requests as f64, control.load.requests as f64);
-            kind.traffic_fraction = kind.traffic_fraction * RECENT_DECAY + fraction;
+            class.traffic_fraction = class.traffic_fraction * RECENT_DECAY + fraction;
         }
 
         let missing = tally_missing(canary_samples.rows(), |sample_key| {
@@ -290,7 +295,8 @@ impl Responses {
         for side in Side::BOTH {
             for (sample_key, responses) in interval.sides[side].samples.rows() {
                 let key = (sample_key.method.clone(), sample_key.status);
-                let has_capacity = self.kinds.len() < KINDS_MAX || self.kinds.contains_key(&key);
+                let has_capacity =
+                    self.classes.len() < CLASSES_MAX || self.classes.contains_key(&key);
                 if !has_capacity || self.settings.ignores(&sample_key.method) {
                     continue;
                 }
@@ -307,16 +313,16 @@ impl Responses {
                 if side == Side::Canary {
                     canary_samples.add(sample_key.clone(), responses);
                 }
-                let kind = self.kinds.entry(key).or_insert_with(Kind::new);
-                kind.pending[side].add(sample_key, responses);
+                let class = self.classes.entry(key).or_insert_with(ResponseClass::new);
+                class.pending[side].add(sample_key, responses);
             }
         }
         canary_samples
     }
 
     /// Records which methods the canary served, and whether each was sampled.
-    fn record_methods(&mut self, samples: &Samples, requests: &Sample) {
-        let with_successes = requests
+    fn record_methods(&mut self, samples: &Samples, traffic: &ReleaseTraffic) {
+        let with_successes = traffic
             .table
             .methods()
             .filter(|(name, rows)| ***name != *OTHER && rows.iter().any(Row::is_success))
@@ -326,9 +332,13 @@ impl Responses {
             .map(|(sample_key, _)| (&*sample_key.method, true));
 
         for (name, has_sample) in with_successes.chain(with_samples) {
-            let has_capacity = self.methods.len() < KINDS_MAX || self.methods.contains_key(name);
+            let has_capacity = self.is_sampled_by_method.len() < COMBINED_METHODS_MAX
+                || self.is_sampled_by_method.contains_key(name);
             if has_capacity && !self.settings.ignores(name) {
-                *self.methods.entry(name.to_owned()).or_default() |= has_sample;
+                *self
+                    .is_sampled_by_method
+                    .entry(name.to_owned())
+                    .or_default() |= has_sample;
             }
         }
     }
@@ -336,8 +346,8 @@ impl Responses {
     /// Estimates how much of the control's traffic is affected by missing features.
     fn control_loss(&self) -> Option<ControlFeatureLoss> {
         let first = self.missing_in_control().next()?;
-        let fractions = self.missing_in_control().filter_map(|missing_feature| {
-            Some(missing_feature.control.mean()? * missing_feature.traffic_fraction.mean()?)
+        let fractions = self.missing_in_control().filter_map(|omission| {
+            Some(omission.control.mean()? * omission.traffic_fraction.mean()?)
         });
         Some(ControlFeatureLoss {
             fraction: fractions.sum(),
@@ -350,27 +360,27 @@ impl Responses {
 
     /// Returns the features missing from the control, at most one per method and status to avoid
     /// double counting.
-    fn missing_in_control(&self) -> impl Iterator<Item = MissingFeature> {
-        self.kinds.iter().filter_map(|((method, status), kind)| {
-            let (name, missing) = kind.recent.iter().find(|(_, missing)| {
+    fn missing_in_control(&self) -> impl Iterator<Item = ControlOmission> {
+        self.classes.iter().filter_map(|((method, status), class)| {
+            let (name, missing) = class.recent_omissions.iter().find(|(_, missing)| {
                 let Sides { canary, control } = missing.map(Tally::to_rate);
                 control.is_worse(canary, CONTROL_MISSING_THRESHOLD)
             })?;
-            Some(MissingFeature {
+            Some(ControlOmission {
                 method: method.clone(),
                 status: status.number(),
                 name: name.clone(),
                 canary: missing.canary,
                 control: missing.control,
-                traffic_fraction: kind.traffic_fraction,
+                traffic_fraction: class.traffic_fraction,
             })
         })
     }
 
     /// Returns every feature that was missing from a sample, strongest evidence first.
     fn ranked_features(&self) -> Vec<Feature<'_>> {
-        let features = self.kinds.iter().flat_map(|((method, status), kind)| {
-            kind.features.iter().map(|(name, count)| Feature {
+        let features = self.classes.iter().flat_map(|((method, status), class)| {
+            class.features.iter().map(|(name, count)| Feature {
                 method,
                 status: *status,
                 name,
@@ -383,7 +393,10 @@ impl Responses {
     }
 
     fn evidence(&self, context: &Context<'_>) -> f64 {
-        let counts = self.kinds.values().flat_map(|kind| kind.features.values());
+        let counts = self
+            .classes
+            .values()
+            .flat_map(|class| class.features.values());
         let strongest = counts
             .map(|count| count.test.evidence())
             .fold(0.0, f64::max);
@@ -394,11 +407,11 @@ impl Responses {
 }
 
 /// Returns whether the step should wait for more samples of a feature.
-fn may_be_missing(context: &Context<'_>, count: &Count) -> bool {
+fn may_be_missing(context: &Context<'_>, count: &FaultTracker) -> bool {
     // A bake must not pass while most canary samples lack the feature, even if there are too few
     // samples for statistical significance.
     let canary = count.step.canary.without_outlier();
-    let is_mostly_missing = canary.total >= MISSING_MIN
+    let is_mostly_missing = canary.total >= OMISSIONS_MIN
         && count
             .step
             .threshold()
@@ -408,16 +421,16 @@ fn may_be_missing(context: &Context<'_>, count: &Count) -> bool {
         || (context.step.phase == Phase::Bake && is_mostly_missing)
 }
 
-impl Kind {
+impl ResponseClass {
     fn new() -> Self {
-        let mut never_missing = Count::default();
-        never_missing.start_step();
+        let mut header_template = FaultTracker::default();
+        header_template.start_step();
         Self {
             pending: Sides::default(),
-            never_missing_field: never_missing.clone(),
-            never_missing,
+            field_template: header_template.clone(),
+            header_template,
             features: BTreeMap::new(),
-            recent: BTreeMap::new(),
+            recent_omissions: BTreeMap::new(),
             traffic_fraction: Tally::default(),
         }
     }
@@ -426,68 +439,75 @@ impl Kind {
     fn compare_pending(&mut self, settings: &Settings) {
         let Sides { canary, control } = self.pending.as_ref().map(|samples| samples.rows().len());
         if canary == 0 || control == 0 {
-            if canary.max(control) > PENDING_MAX {
+            if canary.max(control) > PENDING_ROWS_MAX {
                 self.pending = Sides::default();
             }
             return;
         }
 
         let samples = std::mem::take(&mut self.pending);
+        self.track_new_features(&samples);
+
+        // For body fields, only count samples whose body was inspected.
+        let record =
+            |feature_count: &mut FaultTracker, location: FeatureLocation, name: Option<&String>| {
+                let missing = samples.as_ref().map(|side| {
+                    let rows = side.rows().filter(|(sample_key, _)| {
+                        sample_key.has_fields || location == FeatureLocation::Headers
+                    });
+                    tally_missing(rows, |sample_key| {
+                        name.is_some_and(|name| sample_key.missing_features.contains(name))
+                    })
+                });
+
+                let totals = missing.as_ref().map(|side| side.all);
+                if totals.canary.requests > 0.0 && totals.control.requests > 0.0 {
+                    feature_count.record(
+                        settings.threshold,
+                        missing.canary,
+                        totals.control,
+                        Some(totals.map(|side| side.requests)),
+                    );
+                }
+                totals
+            };
+
+        record(&mut self.header_template, FeatureLocation::Headers, None);
+        record(&mut self.field_template, FeatureLocation::Body, None);
+        for (name, feature_count) in &mut self.features {
+            let location = if is_field(name) {
+                FeatureLocation::Body
+            } else {
+                FeatureLocation::Headers
+            };
+            let totals = record(feature_count, location, Some(name));
+            let recent_omissions = self.recent_omissions.entry(name.clone()).or_default();
+            *recent_omissions =
+                Sides::from_fn(|side| recent_omissions[side] * RECENT_DECAY + totals[side]);
+        }
+    }
+
+    /// Starts tracking the features that are missing for the first time in `samples`.
+    fn track_new_features(&mut self, samples: &Sides<Samples>) {
         let rows = samples.canary.rows().chain(samples.control.rows());
         let missing_names: BTreeSet<_> = rows
             .flat_map(|(sample_key, _)| &sample_key.missing_features)
             .collect();
         for name in missing_names {
             if self.features.len() < FEATURES_MAX && !self.features.contains_key(name) {
-                let earlier = if is_field(name) {
-                    &self.never_missing_field
+                let template = if is_field(name) {
+                    &self.field_template
                 } else {
-                    &self.never_missing
+                    &self.header_template
                 };
-                self.features.insert(name.clone(), earlier.clone());
+                self.features.insert(name.clone(), template.clone());
             }
-        }
-
-        // For body fields, only count samples whose body was inspected.
-        let record = |feature_count: &mut Count, part: Part, name: Option<&String>| {
-            let missing = samples.as_ref().map(|side| {
-                let rows = side
-                    .rows()
-                    .filter(|(sample_key, _)| sample_key.has_fields || part == Part::Headers);
-                tally_missing(rows, |sample_key| {
-                    name.is_some_and(|name| sample_key.missing_features.contains(name))
-                })
-            });
-
-            let totals = missing.as_ref().map(|side| side.all);
-            if totals.map(Tally::mean).both().is_some() {
-                feature_count.record(
-                    settings.threshold,
-                    missing.canary,
-                    totals.control,
-                    totals.map(|side| side.requests),
-                );
-            }
-            totals
-        };
-
-        record(&mut self.never_missing, Part::Headers, None);
-        record(&mut self.never_missing_field, Part::Body, None);
-        for (name, feature_count) in &mut self.features {
-            let part = if is_field(name) {
-                Part::Body
-            } else {
-                Part::Headers
-            };
-            let totals = record(feature_count, part, Some(name));
-            let recent = self.recent.entry(name.clone()).or_default();
-            *recent = Sides::from_fn(|side| recent[side] * RECENT_DECAY + totals[side]);
         }
     }
 }
 
 impl StepTotals {
-    fn record(&mut self, samples: &Samples, requests: &Sample) {
+    fn record(&mut self, samples: &Samples, traffic: &ReleaseTraffic) {
         let mut by_method = BTreeMap::<&str, Tally>::new();
         for (sample_key, responses) in samples.rows() {
             self.samples += responses;
@@ -500,14 +520,14 @@ impl StepTotals {
         // Busy methods aren't sampled more often than rare ones, so weight each method by its
         // traffic.
         for (method, missing) in by_method {
-            let sums: Sums = requests.table.rows_for(method).iter().sum();
+            let sums: Sums = traffic.table.rows_for(method).iter().sum();
             self.bad_responses += missing.scaled_to(sums.requests as f64);
         }
     }
 }
 
 fn is_field(name: &str) -> bool {
-    name.starts_with("field ")
+    name.starts_with(FIELD_PREFIX)
 }
 
 /// Tallies the samples that match `is_missing`, segmented by instance and bucket set.

@@ -32,22 +32,25 @@ const ALTERNATIVE_RATIO: f64 = 20.0;
 /// exit in a single event.
 const EVENT_FRACTION_MIN: f64 = 0.25;
 
-/// The step waits if the canary has at least this many restart events, and also more than this many
-/// times the expected number.
+/// Minimum number of canary restart events that can make a step wait.
 const EVENTS_MIN: i32 = 3;
+
+/// A step only waits if the canary has more than this many times the expected number of events.
+const EXCESS_RATIO: f64 = 3.0;
 
 #[derive(Debug)]
 pub(super) struct Restarts {
     /// This signal's share of the false rollback budget.
     weight: f64,
-    /// Each release's peak instance count.
-    instances: Sides<usize>,
+    peak_instances: Sides<usize>,
 }
 
 impl Restarts {
     pub(super) fn new(weight: f64) -> Self {
-        let instances = Sides::new(1, 1);
-        Self { weight, instances }
+        Self {
+            weight,
+            peak_instances: Sides::new(1, 1),
+        }
     }
 }
 
@@ -57,31 +60,31 @@ impl Comparison for Restarts {
             let running = context.instances[side]
                 .iter()
                 .filter(|instance| instance.suspect_since().is_none());
-            self.instances[side] = running.count().max(self.instances[side]);
+            self.peak_instances[side] = running.count().max(self.peak_instances[side]);
         }
 
         let restarts = context.canary.restarts.iter();
         let (canary, control): (Vec<_>, Vec<_>) = restarts.partition(|restart| restart.is_canary);
         let counts = Sides::new(canary.len(), control.len()).map(|count| Some(count as f64));
         let metrics = vec![metric("rollout total", MetricUnit::Count, counts, None)];
-        let Some(last) = canary.last() else {
+        let Some(last_restart) = canary.last() else {
             return Assessment {
                 metrics,
                 ..Assessment::default()
             };
         };
 
-        let instances = self.instances.map(|count| count as f64);
+        let instances = self.peak_instances.map(|count| count as f64);
         let canary_fraction =
             (instances.canary / (instances.canary + instances.control)).max(EVENT_FRACTION_MIN);
         let canary_events = count_events(&canary);
         let control_events = count_events(&control);
-        let expected = f64::from(control_events) * canary_fraction / (1.0 - canary_fraction);
+        let expected_events = f64::from(control_events) * canary_fraction / (1.0 - canary_fraction);
 
         let window = step::interval(&context.rollout.plan) * LONG_WINDOW;
         let is_excessive = canary_events >= EVENTS_MIN
-            && f64::from(canary_events) > f64::from(EVENTS_MIN) * expected
-            && context.now.abs_diff(last.exit.at) < window;
+            && f64::from(canary_events) > EXCESS_RATIO * expected_events
+            && context.now.abs_diff(last_restart.exit.at) < window;
 
         let counted_restarts = if instances.canary > 1.0 {
             without_outlier(&canary)
@@ -124,16 +127,16 @@ impl Comparison for Restarts {
 /// Groups restarts into events, and returns the number of events.
 fn count_events(restarts: &[&Restart]) -> i32 {
     let mut events = 0;
-    let mut started = Timestamp::UNIX_EPOCH;
+    let mut event_start = Timestamp::UNIX_EPOCH;
     let mut exited_instances = BTreeSet::new();
     for Restart { instance, exit, .. } in restarts {
         // A second exit of the same instance always starts a new event.
         if events == 0
-            || exit.at.abs_diff(started) > EVENT_WINDOW
+            || exit.at.abs_diff(event_start) > EVENT_WINDOW
             || exited_instances.contains(instance)
         {
             events += 1;
-            started = exit.at;
+            event_start = exit.at;
             exited_instances.clear();
         }
         exited_instances.insert(instance);
@@ -145,16 +148,18 @@ fn count_events(restarts: &[&Restart]) -> i32 {
 /// instance. The extra restarts may come from a faulty machine rather than the release.
 fn without_outlier<'a>(restarts: &[&'a Restart]) -> Vec<&'a Restart> {
     let mut counts = count_by_instance(restarts);
-    let mut sorted: Vec<usize> = counts.values().copied().collect();
-    sorted.sort_unstable();
-    let next_worst = sorted.into_iter().nth_back(1).unwrap_or(0);
+    let mut sorted_counts: Vec<usize> = counts.values().copied().collect();
+    sorted_counts.sort_unstable();
+    let second_highest = sorted_counts.into_iter().nth_back(1).unwrap_or(0);
 
-    let counted = restarts.iter().copied().filter(|restart| {
+    // Keep each instance's most recent restarts.
+    let mut kept_restarts = restarts.to_vec();
+    kept_restarts.retain(|restart| {
         let later_restarts = counts.entry(&restart.instance).or_insert(1);
         *later_restarts -= 1;
-        *later_restarts < next_worst
+        *later_restarts < second_highest
     });
-    counted.collect()
+    kept_restarts
 }
 
 fn count_by_instance<'a>(restarts: &[&'a Restart]) -> BTreeMap<&'a InstanceId, usize> {
@@ -171,12 +176,12 @@ fn build_finding(context: &Context<'_>, canary: &[&Restart], control_restarts: u
         .canary
         .iter()
         .find_map(|instance| instance.problem());
-    let code = canary.iter().rev().find_map(|restart| restart.exit.code);
+    let exit_code = canary.iter().rev().find_map(|restart| restart.exit.code);
 
     Finding::Restarts {
         instances: count_by_instance(canary).into_keys().cloned().collect(),
         restarts: Sides::new(canary.len(), control_restarts),
-        exit_code: code,
+        exit_code,
         problem,
     }
 }

@@ -21,7 +21,7 @@ use crate::warm_up;
 ///
 /// The sign test misses problems confined to a few intervals, so a mean that crosses its threshold
 /// is always at least inconclusive.
-const ALPHAS: SignificanceLevels = SignificanceLevels {
+const OVERALL_ALPHAS: SignificanceLevels = SignificanceLevels {
     inconclusive: f64::INFINITY,
     worse: 1e-4,
 };
@@ -32,6 +32,9 @@ const DETAIL_ALPHAS: SignificanceLevels = SignificanceLevels {
     inconclusive: 1e-3,
     worse: 1e-5,
 };
+
+/// The age range that selects every observation in [`Measurements::values`].
+pub(super) const ALL_AGES: Range<u32> = 0..u32::MAX;
 
 /// Sign test p-values below which a mean is classified as inconclusive or worse.
 struct SignificanceLevels {
@@ -53,10 +56,17 @@ pub(super) struct Rule {
     pub(super) age_limit: u32,
     /// Extra tolerance added to the threshold. Ignored if `must_not_fall` is set.
     pub(super) allowance: f64,
-    /// The most severe classification that this mean can receive, and the reason for that limit.
-    pub(super) caveat: Option<(Classification, Caveat)>,
+    pub(super) cap: Option<SeverityCap>,
 }
 
+/// The most severe classification that a mean can receive, and the reason for that limit.
+#[derive(Clone, Debug)]
+pub(super) struct SeverityCap {
+    highest: Classification,
+    reason: Caveat,
+}
+
+/// What a mean covers, which determines its significance levels.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Scope {
     AllRequests,
@@ -84,7 +94,7 @@ pub(super) trait Measurements {
     fn values(&self, ages: Range<u32>) -> Option<Sides<f64>>;
 
     /// Returns the number of observations.
-    fn count(&self) -> usize;
+    fn observation_count(&self) -> usize;
 
     /// Returns per-observation values for the sign test, given the whole window's `threshold`.
     fn observations(&self, threshold: f64) -> Vec<Sides<f64>>;
@@ -115,11 +125,19 @@ pub(super) struct Observation {
 
 /// A series as of a given interval, optionally excluding one bucket set.
 #[derive(Clone, Copy)]
-pub(super) struct View<'a> {
+pub(super) struct SeriesView<'a> {
     series: &'a Series,
     /// The current interval's number. Counting starts when this leader begins observing the step.
     now: u32,
-    without: Option<Segment>,
+    excluded: Option<Segment>,
+}
+
+// === impl SeverityCap ===
+
+impl SeverityCap {
+    pub(super) fn new(highest: Classification, reason: Caveat) -> Self {
+        Self { highest, reason }
+    }
 }
 
 // === impl Rule ===
@@ -141,7 +159,7 @@ impl Rule {
             scope: Scope::AllRequests,
             age_limit: u32::MAX,
             allowance: 0.0,
-            caveat: None,
+            cap: None,
         }
     }
 
@@ -154,7 +172,7 @@ impl Rule {
     ) -> Option<MeanComparison> {
         let values = measurements.values(0..self.age_limit)?;
         let threshold = self.threshold_for(values);
-        let has_enough_data = measurements.count() >= OBSERVATIONS_MIN;
+        let has_enough_data = measurements.observation_count() >= OBSERVATIONS_MIN;
         let exceeds_threshold = self.exceeds_threshold(values);
 
         let (mut classification, mut caveat) = if exceeds_threshold {
@@ -163,9 +181,9 @@ impl Rule {
             (Classification::Pass, None)
         };
 
-        if let Some((highest, reason)) = &self.caveat {
+        if let Some(SeverityCap { highest, reason }) = &self.cap {
             // Missing series read as 0, so two zeros may mean that there is no data. If the
-            // caveat's classification is `Skipped`, skip the comparison instead of passing it.
+            // cap is `Skipped`, skip the comparison instead of passing it.
             let has_no_data = values == Sides::default() && *highest == Classification::Skipped;
             let is_capped = exceeds_threshold && classification >= *highest;
             if is_capped || has_no_data {
@@ -199,14 +217,14 @@ impl Rule {
         let observations: Vec<_> = measurements
             .observations(self.threshold_for(values))
             .into_iter()
-            .map(|observation| self.higher_is_worse(observation))
+            .map(|observation| self.orient(observation))
             .collect();
         let p_value = sign_test::p_value(&observations);
         let SignificanceLevels {
             inconclusive,
             worse,
         } = match self.scope {
-            Scope::AllRequests => ALPHAS,
+            Scope::AllRequests => OVERALL_ALPHAS,
             Scope::Detail | Scope::Method => DETAIL_ALPHAS,
         };
 
@@ -224,7 +242,7 @@ impl Rule {
 
     pub(super) fn exceeds_threshold(&self, values: Sides<f64>) -> bool {
         let comparison = Sides::new(values.canary, self.threshold_for(values));
-        let Sides { canary, control } = self.higher_is_worse(comparison);
+        let Sides { canary, control } = self.orient(comparison);
         canary > control
     }
 
@@ -237,7 +255,7 @@ impl Rule {
     }
 
     /// Swaps the sides of a must-not-fall mean, so that `canary > control` always means worse.
-    fn higher_is_worse(&self, values: Sides<f64>) -> Sides<f64> {
+    fn orient(&self, values: Sides<f64>) -> Sides<f64> {
         if self.must_not_fall {
             Sides::new(values.control, values.canary)
         } else {
@@ -252,11 +270,7 @@ impl Rule {
             .zip(measurements.values(TREND..2 * TREND));
         periods.is_some_and(|(last, before)| {
             self.exceeds_threshold(last)
-                && warm_up::has_ended(
-                    &context.clock,
-                    self.higher_is_worse(last),
-                    self.higher_is_worse(before),
-                )
+                && warm_up::has_ended(&context.clock, self.orient(last), self.orient(before))
         })
     }
 }
@@ -280,13 +294,13 @@ impl Series {
             .segments
             .keys()
             .chain(pending.control.segments.keys());
-        let without = |segment: &Segment| {
+        let exclude = |segment: &Segment| {
             let rest = pending.as_ref().map(|side| side.without(*segment));
             (*segment, equalize_weights(rest))
         };
         let observation = Observation {
             all: equalize_weights(pending.as_ref().map(|side| side.all)),
-            without: segments.map(without).collect(),
+            without: segments.map(exclude).collect(),
         };
 
         self.push(now, observation);
@@ -319,28 +333,26 @@ impl Series {
         }
 
         let best_view = self.most_favorable_view(context, rule);
-        let Some(segment) = best_view.without else {
+        let Some(segment) = best_view.excluded else {
             return Some(comparison);
         };
 
-        let mut rest = rule.compare(context, &best_view)?;
-        if !rest.metric.exceeds_threshold {
-            rest.caveat = Some(Caveat::Without(segment));
+        let mut adjusted = rule.compare(context, &best_view)?;
+        if !adjusted.metric.exceeds_threshold {
+            adjusted.caveat = Some(Caveat::Without(segment));
         }
-        Some(rest)
+        Some(adjusted)
     }
 
     /// Returns the view in which the canary compares best, excluding at most one bucket set.
-    pub(super) fn most_favorable_view(&self, context: &Context<'_>, rule: &Rule) -> View<'_> {
+    pub(super) fn most_favorable_view(&self, context: &Context<'_>, rule: &Rule) -> SeriesView<'_> {
         let segments: BTreeSet<&Segment> = self
             .window
             .iter()
             .flat_map(|(_, observation)| observation.without.keys())
             .collect();
-        let ratio = |view: &View<'_>| {
-            let values = view
-                .values(0..u32::MAX)
-                .map(|values| rule.higher_is_worse(values));
+        let ratio = |view: &SeriesView<'_>| {
+            let values = view.values(ALL_AGES).map(|values| rule.orient(values));
             values.map_or(f64::INFINITY, |values| values.canary / values.control)
         };
 
@@ -354,11 +366,11 @@ impl Series {
         best_view
     }
 
-    fn view(&self, context: &Context<'_>, without: Option<Segment>) -> View<'_> {
-        View {
+    fn view(&self, context: &Context<'_>, excluded: Option<Segment>) -> SeriesView<'_> {
+        SeriesView {
             series: self,
-            now: context.clock.seen,
-            without,
+            now: context.clock.observed_intervals,
+            excluded,
         }
     }
 }
@@ -389,26 +401,26 @@ impl Observation {
         add(&mut self.all, other.all);
     }
 
-    fn tallies_without(&self, without: Option<Segment>) -> Sides<Tally> {
-        *without
+    fn tallies_without(&self, excluded: Option<Segment>) -> Sides<Tally> {
+        *excluded
             .and_then(|segment| self.without.get(&segment))
             .unwrap_or(&self.all)
     }
 }
 
-impl Measurements for View<'_> {
+impl Measurements for SeriesView<'_> {
     fn values(&self, ages: Range<u32>) -> Option<Sides<f64>> {
         let mut sum = Sides::<Tally>::default();
-        for (at, observation) in &self.series.window {
-            if ages.contains(&(self.now - at)) {
-                let Sides { canary, control } = observation.tallies_without(self.without);
+        for (completed_at, observation) in &self.series.window {
+            if ages.contains(&(self.now - completed_at)) {
+                let Sides { canary, control } = observation.tallies_without(self.excluded);
                 sum = Sides::new(sum.canary + canary, sum.control + control);
             }
         }
         sum.map(Tally::mean).both()
     }
 
-    fn count(&self) -> usize {
+    fn observation_count(&self) -> usize {
         self.series.window.len()
     }
 
@@ -418,7 +430,7 @@ impl Measurements for View<'_> {
             .iter()
             .filter_map(|(_, observation)| {
                 observation
-                    .tallies_without(self.without)
+                    .tallies_without(self.excluded)
                     .map(Tally::mean)
                     .both()
             })

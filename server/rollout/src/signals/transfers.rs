@@ -12,7 +12,7 @@ use trimtab_proto::v1::MetricUnit;
 use super::LATENCY;
 use super::means::MeanSample;
 use super::options::settings_for;
-use super::series::{Rule, Scope};
+use super::series::{Rule, Scope, SeverityCap};
 use crate::assessment::{Classification, Context};
 use crate::finding::{Caveat, NoData, Quantity};
 use crate::interval::{Interval, Origin};
@@ -35,7 +35,7 @@ pub(super) fn in_flight(
     }
 
     let seconds = f64::from(interval_seconds(&context.rollout.plan));
-    let mut open = interval
+    let mut in_flight = interval
         .sides
         .as_ref()
         .map(|sample| sample.load.time_in_flight.as_secs_f64() / seconds);
@@ -47,7 +47,7 @@ pub(super) fn in_flight(
     let requests = context.requests.map(|requests| requests as f64);
     let scale = (share / (1.0 - share)).max(requests.canary / requests.control.max(1.0));
     // Add 1 because in-flight counts are sampled, so a reported 0 may have missed a request.
-    open.control = (open.control + 1.0) * scale + context.preexisting_streams;
+    in_flight.control = (in_flight.control + 1.0) * scale + context.preexisting_streams;
 
     // In-flight requests grow in proportion to latency, so allow at least the plan's latency ratio.
     let latency_ratio = settings_for(&context.rollout.plan, LATENCY).threshold.ratio;
@@ -61,7 +61,7 @@ pub(super) fn in_flight(
             MetricUnit::Count,
             threshold,
         ),
-        sides: open.map(|open| Tally::new(open, 1.0).into()),
+        sides: in_flight.map(|in_flight| Tally::new(in_flight, 1.0).into()),
     }])
 }
 
@@ -94,8 +94,10 @@ pub(super) fn size(
         rule: Rule {
             must_not_fall: true,
             scope: Scope::Method,
-            caveat: is_compressed(method)
-                .then_some((Classification::Pass, Caveat::NewlyCompressed)),
+            cap: is_compressed(method).then_some(SeverityCap::new(
+                Classification::Pass,
+                Caveat::NewlyCompressed,
+            )),
             ..Rule::new(
                 method,
                 Quantity::ResponseSize(method.to_string()),

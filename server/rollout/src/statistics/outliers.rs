@@ -12,7 +12,7 @@ use trimtab_registry::instance::Instance;
 use trimtab_registry::name::InstanceId;
 
 use crate::statistics::tally::{Breakdown, SEGMENTS_MAX, Tally, instance_segment};
-use crate::step::{LONG_WINDOW, MINUTE, SETTLING};
+use crate::step::{INTERVALS_PER_MINUTE, LONG_WINDOW, SETTLING};
 
 /// Minimum fault count for a candidate outlier. Only a few more faults could trigger a rollback, so
 /// a faulty instance must be noticed early.
@@ -22,11 +22,16 @@ const FAULTS_MIN: f64 = 4.0;
 /// outlier's traffic.
 const PEER_TRAFFIC_RATIO_MIN: f64 = 0.25;
 
+/// Number of recent intervals over which the peers' traffic is measured.
+const PEER_TRAFFIC_INTERVALS: u32 = INTERVALS_PER_MINUTE / 4;
+
 /// A sliding window for each ready instance with recent faults.
 ///
 /// Windows only advance while their instance has traffic, since being idle doesn't show recovery.
 #[derive(Debug, Default)]
-pub(crate) struct Outliers(BTreeMap<InstanceId, Window<PeerComparison>>);
+pub(crate) struct Outliers {
+    windows: BTreeMap<InstanceId, Window<PeerComparison>>,
+}
 
 /// Fault tallies for an instance and its peers over the same period.
 #[derive(Clone, Copy, Debug, Default)]
@@ -41,7 +46,7 @@ impl Outliers {
     /// `unattributed` counts successful requests reported without an instance, which are spread
     /// evenly across the `ready` instances.
     pub(crate) fn record(&mut self, faults: &Breakdown, unattributed: f64, ready: &[&Instance]) {
-        let mut earlier_windows = std::mem::take(&mut self.0);
+        let mut earlier_windows = std::mem::take(&mut self.windows);
         for id in ready.iter().map(|instance| instance.id()) {
             let attributed = faults.segments.get(&instance_segment(id)).copied();
             let instance =
@@ -50,7 +55,7 @@ impl Outliers {
             // Start tracking an instance on its first fault, if there is room.
             let mut window = match earlier_windows.remove(id) {
                 Some(window) => window,
-                None if instance.total > 0.0 && self.0.len() < SEGMENTS_MAX => {
+                None if instance.total > 0.0 && self.windows.len() < SEGMENTS_MAX => {
                     Window::new(LONG_WINDOW)
                 }
                 None => continue,
@@ -62,7 +67,7 @@ impl Outliers {
             }
             // Stop tracking an instance once its last fault leaves the window.
             if window.iter().any(|interval| interval.instance.total > 0.0) {
-                self.0.insert(id.clone(), window);
+                self.windows.insert(id.clone(), window);
             }
         }
     }
@@ -73,8 +78,9 @@ impl Outliers {
     /// An instance that has served all traffic for several minutes represents the whole release, so
     /// it's never a candidate.
     pub(crate) fn candidates(&self) -> impl Iterator<Item = &InstanceId> {
-        self.0.iter().filter_map(|(id, window)| {
-            let PeerComparison { instance, peers } = sum(window.last(MINUTE).copied());
+        self.windows.iter().filter_map(|(id, window)| {
+            let PeerComparison { instance, peers } =
+                sum(window.last(INTERVALS_PER_MINUTE).copied());
             let threshold = FAULT_ALARM_THRESHOLD.above(peers.mean().unwrap_or(0.0));
             let solo_intervals = window
                 .last(SETTLING)
@@ -90,17 +96,17 @@ impl Outliers {
         self.candidates().filter_map(|id| {
             // Scale both tallies to the same request count, so that each interval weighs the same
             // for the instance and its peers.
-            let matched = self
-                .0
-                .get(id)?
-                .iter()
-                .map(|PeerComparison { instance, peers }| {
-                    let requests = instance.requests.min(peers.requests);
-                    let instance = instance.scaled_to(requests);
-                    let peers = peers.scaled_to(requests);
-                    PeerComparison { instance, peers }
-                });
-            let totals = sum(matched);
+            let scaled_intervals =
+                self.windows
+                    .get(id)?
+                    .iter()
+                    .map(|PeerComparison { instance, peers }| {
+                        let requests = instance.requests.min(peers.requests);
+                        let instance = instance.scaled_to(requests);
+                        let peers = peers.scaled_to(requests);
+                        PeerComparison { instance, peers }
+                    });
+            let totals = sum(scaled_intervals);
             let instance = totals.instance.to_rate();
             let peers = totals.peers.to_rate();
             instance
@@ -124,8 +130,9 @@ impl Outliers {
     /// Returns whether an instance's peers have enough traffic to evaluate the release without that
     /// instance. Ejected peers may have almost none.
     fn peers_have_traffic(&self, id: &InstanceId) -> bool {
-        self.0.get(id).is_some_and(|window| {
-            let PeerComparison { instance, peers } = sum(window.last(MINUTE / 4).copied());
+        self.windows.get(id).is_some_and(|window| {
+            let PeerComparison { instance, peers } =
+                sum(window.last(PEER_TRAFFIC_INTERVALS).copied());
             peers.requests >= PEER_TRAFFIC_RATIO_MIN * instance.requests
         })
     }

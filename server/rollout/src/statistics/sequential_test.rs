@@ -27,14 +27,18 @@ use crate::statistics::control_rate::ControlRate;
 use crate::statistics::tally::{Breakdown, SEGMENTS_MAX, Segment, Tally};
 use crate::step::SETTLING;
 
-/// Bet sizes for the count test, optimal for 2, 5 and 17 times the tolerated fault count.
-const BETS: [f64; 3] = [1.0, 4.0, 16.0];
+/// Number of bets in each e-process. Each bet targets a regression of a different size.
+const BET_COUNT: usize = 3;
 
-/// Alternative hypotheses for the conditional test, as multiples of the threshold ratio.
-const ALTERNATIVES: [f64; 3] = [2.0, 16.0 / 3.0, 50.0 / 3.0];
+/// Stakes for the count test, optimal for 2, 5 and 17 times the tolerated fault count.
+const STAKES: [f64; BET_COUNT] = [1.0, 4.0, 16.0];
+
+/// Alternative hypotheses for the conditional test, as multiples of the threshold ratio. At the
+/// default ratio of 1.5, they stand for 3, 8 and 25 times the control's fault rate.
+const ALTERNATIVES: [f64; BET_COUNT] = [3.0 / 1.5, 8.0 / 1.5, 25.0 / 1.5];
 
 /// Maximum growth in wealth per interval, so that a single burst of faults can't decide the test.
-const FACTOR_MAX: f64 = 5.0;
+const PAYOFF_MAX: f64 = 5.0;
 
 /// Cap on a bet's wealth, which keeps it finite and able to decrease again.
 const WEALTH_MAX: f64 = 1e12;
@@ -59,7 +63,7 @@ pub(crate) struct SequentialTest {
     overall: Wealth,
     /// A leave-one-out test for each segment that has had a fault.
     #[prost(btree_map = "uint64, message", tag = "3")]
-    without: BTreeMap<Segment, Wealth>,
+    leave_one_out: BTreeMap<Segment, Wealth>,
 }
 
 /// Per-bet wealth for both e-processes.
@@ -72,7 +76,7 @@ struct Wealth {
     /// Consecutive intervals in which the excluded segment had all the canary's traffic, leaving
     /// nothing to bet on.
     #[prost(uint32, tag = "3")]
-    idle: u32,
+    idle_intervals: u32,
 }
 
 /// The fault rate allowed for the canary in one interval, derived from the control.
@@ -89,11 +93,11 @@ pub(crate) struct Tolerance {
 impl SequentialTest {
     /// Adds a new step's capital, keeping the existing evidence.
     pub(crate) fn start_step(&mut self) {
-        for wealth in self.without.values_mut().chain([&mut self.overall]) {
-            for bets in [&mut wealth.by_count, &mut wealth.conditional] {
-                bets.resize(BETS.len(), 0.0);
-                for bet in bets {
-                    *bet += STEP_CAPITAL;
+        for wealth in self.leave_one_out.values_mut().chain([&mut self.overall]) {
+            for balances in [&mut wealth.by_count, &mut wealth.conditional] {
+                balances.resize(BET_COUNT, 0.0);
+                for balance in balances {
+                    *balance += STEP_CAPITAL;
                 }
             }
         }
@@ -101,76 +105,75 @@ impl SequentialTest {
 
     /// Records an interval. Returns `None` until the control has received traffic.
     ///
-    /// `requests` determines how faults are expected to split between the releases. It counts
-    /// traffic across all methods, so the split is known even if only one release served a rare
-    /// method. Pass zeros to collect no evidence from the interval.
+    /// `split` is the ratio in which identical releases would share the faults, given as request
+    /// counts. If it's `None`, the interval updates the control's rate but adds no evidence.
     pub(crate) fn record(
         &mut self,
         threshold: Threshold,
         canary: &Breakdown,
         control: Tally,
-        requests: Sides<f64>,
+        split: Option<Sides<f64>>,
     ) -> Option<Tolerance> {
         let weight = self.control.record(control);
         self.control.discard_outage(control);
         let control_rate = self.control.rate_during(control)?;
-        let rate = threshold.above(control_rate);
+        let tolerated_rate = threshold.above(control_rate);
 
-        if canary.all.requests + control.total > 0.0 && requests.canary > 0.0 {
-            self.bet(threshold.ratio, rate, canary, control, requests);
+        // A control fault counts in the canary's favor even if the canary served no requests.
+        let is_informative = canary.all.requests > 0.0 || control.total > 0.0;
+        if is_informative
+            && let Some(split) = split
+            && split.canary > 0.0
+        {
+            self.update_tests(threshold.ratio, tolerated_rate, canary, control, split);
         }
 
         Some(Tolerance {
             baseline: self.control.baseline()?,
             // If the control fails most requests, the threshold can exceed 100% and any canary
             // would pass. Cap it halfway between the control's rate and 100%.
-            rate: rate.min(control_rate.midpoint(1.0)),
+            rate: tolerated_rate.min(control_rate.midpoint(1.0)),
             weight,
         })
     }
 
     /// Updates the overall test and every leave-one-out test for one interval.
-    fn bet(
+    fn update_tests(
         &mut self,
-        ratio: f64,
+        threshold_ratio: f64,
         tolerated_rate: f64,
         canary: &Breakdown,
         control: Tally,
-        requests: Sides<f64>,
+        split: Sides<f64>,
     ) {
         // Create a segment's leave-one-out test when the segment has its first fault. The overall
         // test contains no faults from that segment yet, so the new test can start as a copy.
-        for (segment, _) in canary
-            .segments
-            .iter()
-            .filter(|(_, faults)| faults.total > 0.0)
-        {
-            let overall = &self.overall;
-            self.without
-                .entry(*segment)
-                .or_insert_with(|| overall.clone());
+        for (segment, faults) in &canary.segments {
+            if faults.total > 0.0 && !self.leave_one_out.contains_key(segment) {
+                self.leave_one_out.insert(*segment, self.overall.clone());
+            }
         }
 
-        let bet = |wealth: &mut Wealth, rest: Tally| {
-            let remaining_requests = requests.canary - (canary.all.requests - rest.requests);
+        let update = |wealth: &mut Wealth, rest: Tally| {
+            let excluded_requests = canary.all.requests - rest.requests;
             let sides = Sides::new(
-                Tally::new(rest.total, remaining_requests),
-                Tally::new(control.total, requests.control),
+                Tally::new(rest.total, split.canary - excluded_requests),
+                Tally::new(control.total, split.control),
             );
-            wealth.bet(tolerated_rate * rest.requests, ratio, sides);
+            wealth.settle_bets(tolerated_rate * rest.requests, threshold_ratio, sides);
         };
 
-        bet(&mut self.overall, canary.all);
-        for (segment, wealth) in &mut self.without {
+        update(&mut self.overall, canary.all);
+        for (segment, wealth) in &mut self.leave_one_out {
             let rest = canary.without(*segment);
             if rest.requests > 0.0 {
-                wealth.idle = 0;
+                wealth.idle_intervals = 0;
             } else if canary.all.requests > 0.0 {
                 // This segment had all the canary's traffic, so there is nothing to bet on.
-                wealth.idle = wealth.idle.saturating_add(1);
+                wealth.idle_intervals = wealth.idle_intervals.saturating_add(1);
                 continue;
             }
-            bet(wealth, rest);
+            update(wealth, rest);
         }
 
         self.keep_worst(SEGMENTS_MAX);
@@ -181,46 +184,51 @@ impl SequentialTest {
     /// A segment that has had all traffic for several minutes represents the whole release, so it
     /// isn't excluded.
     pub(crate) fn evidence(&self) -> f64 {
-        self.without
+        self.leave_one_out
             .values()
-            .filter(|wealth| wealth.idle <= SETTLING)
+            .filter(|wealth| wealth.idle_intervals <= SETTLING)
             .map(|wealth| LEAVE_ONE_OUT_FACTOR * wealth.evidence())
             .fold(self.overall.evidence(), f64::min)
     }
 
     /// Keeps only the `count` segments that contribute the most evidence.
     pub(crate) fn keep_worst(&mut self, count: usize) {
-        if self.without.len() > count {
-            let mut ranked: Vec<_> = std::mem::take(&mut self.without).into_iter().collect();
+        if self.leave_one_out.len() > count {
+            let mut ranked: Vec<_> = std::mem::take(&mut self.leave_one_out)
+                .into_iter()
+                .collect();
             // The less evidence remains without a segment, the more that segment contributes.
             ranked.sort_by(|(_, a), (_, b)| a.evidence().total_cmp(&b.evidence()));
-            self.without.extend(ranked.into_iter().take(count));
+            self.leave_one_out.extend(ranked.into_iter().take(count));
         }
     }
 }
 
 impl Wealth {
-    /// Multiplies each bet's wealth by its payoff for an interval that allows `tolerated` canary
-    /// faults.
-    fn bet(&mut self, tolerated: f64, ratio: f64, Sides { canary, control }: Sides<Tally>) {
-        let by_count = BETS.map(|bet| (1.0 + bet * canary.total) / (1.0 + bet * tolerated));
-        // Compute each alternative's likelihood relative to `ratio`, conditional on the total fault
-        // count.
-        let conditional = ALTERNATIVES.map(|times| {
+    /// Multiplies each bet's wealth by its payoff for one interval.
+    fn settle_bets(&mut self, tolerated_faults: f64, threshold_ratio: f64, faults: Sides<Tally>) {
+        let Sides { canary, control } = faults;
+        let count_payoffs =
+            STAKES.map(|stake| (1.0 + stake * canary.total) / (1.0 + stake * tolerated_faults));
+
+        // Compute each alternative's likelihood relative to `threshold_ratio`, conditional on the
+        // total fault count.
+        let conditional_payoffs = ALTERNATIVES.map(|multiple| {
             let expected = |ratio| ratio * canary.requests + control.requests;
-            let scale = expected(ratio) / expected(times * ratio);
-            (canary.total * times.ln() + (canary.total + control.total) * scale.ln()).exp()
+            let scale = expected(threshold_ratio) / expected(multiple * threshold_ratio);
+            (canary.total * multiple.ln() + (canary.total + control.total) * scale.ln()).exp()
         });
 
-        let by_count = self.by_count.iter_mut().zip(by_count);
-        for (wealth, factor) in by_count.chain(self.conditional.iter_mut().zip(conditional)) {
-            *wealth = ((*wealth + INTERVAL_CAPITAL) * factor.min(FACTOR_MAX)).min(WEALTH_MAX);
+        let count_bets = self.by_count.iter_mut().zip(count_payoffs);
+        let conditional_bets = self.conditional.iter_mut().zip(conditional_payoffs);
+        for (balance, payoff) in count_bets.chain(conditional_bets) {
+            *balance = ((*balance + INTERVAL_CAPITAL) * payoff.min(PAYOFF_MAX)).min(WEALTH_MAX);
         }
     }
 
     fn evidence(&self) -> f64 {
-        let sum = |bets: &[f64]| bets.iter().sum::<f64>();
-        sum(&self.by_count).min(sum(&self.conditional)) / BETS.len() as f64
+        let sum = |balances: &[f64]| balances.iter().sum::<f64>();
+        sum(&self.by_count).min(sum(&self.conditional)) / BET_COUNT as f64
     }
 }
 

@@ -8,24 +8,24 @@ use crate::sides::Sides;
 /// Returns the one-sided p-value for the canary having higher values than the control.
 ///
 /// Ties are ignored. For identical releases, each remaining interval is a fair coin toss, so the
-/// result is the binomial probability of at most `better` heads in `unequal` tosses.
+/// result is the binomial probability of at most `wins` canary wins in `trials` tosses.
 ///
 /// Pass at most 1,000 intervals. The first term is 0.5^n, which underflows `f64` soon after that.
 pub(crate) fn p_value(intervals: &[Sides<f64>]) -> f64 {
-    let mut better = 0;
-    let mut unequal = 0;
+    let mut wins = 0;
+    let mut trials = 0;
     for Sides { canary, control } in intervals {
-        better += i32::from(canary < control);
-        unequal += i32::from(canary != control);
+        wins += i32::from(canary < control);
+        trials += i32::from(canary != control);
     }
 
     // `term` is the probability that the canary is better in exactly `count` intervals. Deriving
     // each term from the previous one avoids factorials.
-    let mut term = 0.5_f64.powi(unequal);
+    let mut term = 0.5_f64.powi(trials);
     let mut sum = 0.0;
-    for count in 0..=better {
+    for count in 0..=wins {
         sum += term;
-        term *= f64::from(unequal - count) / f64::from(count + 1);
+        term *= f64::from(trials - count) / f64::from(count + 1);
     }
     sum
 }

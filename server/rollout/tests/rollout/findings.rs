@@ -66,7 +66,7 @@ impl Expected {
                     status.is_some_and(|status| status.to_string() == name)
                 }
                 Finding::Errors(Errors::MostFrequent(most)) => {
-                    most.iter().any(|(status, _)| status == name)
+                    most.iter().any(|error| error.status == name)
                 }
                 _ => false,
             }),

@@ -77,7 +77,7 @@ fn mentions_sso_method(reason: &Reason) -> bool {
         .any(|finding| match finding {
             Finding::Errors(Errors::InMethod { method, .. }) => is_sso(method),
             Finding::Errors(Errors::MostFrequent(most)) => {
-                most.iter().any(|(_, method)| is_sso(method))
+                most.iter().any(|error| is_sso(&error.method))
             }
             _ => false,
         })

@@ -45,8 +45,8 @@ impl Query {
         for label in name.iter() {
             match label_text(label) {
                 Some(text) => labels.push(text),
-                // Use an empty label as a placeholder, so that the zone can be checked before the
-                // name is rejected.
+                // Mark an invalid label with an empty string and reject it below, after the zone
+                // check. A name outside our zone must yield `OtherZone` even if it's invalid.
                 None => labels.push(String::new()),
             }
         }

@@ -186,8 +186,9 @@ fn find_service(
     let (service, group) = query.parse().ok_or(ResponseCode::NXDomain)?;
     let records = find(&service).ok_or(ResponseCode::NXDomain)?;
     match group {
-        // If `v1.2.catalog` exists, then `2.catalog` is an empty non-terminal and must get NODATA
-        // rather than NXDOMAIN.
+        // No group has this name, but it may be a parent of one, as `2.catalog` is of
+        // `v1.2.catalog`. Such a name (an "empty non-terminal") must get an empty response, because
+        // NXDOMAIN would tell resolvers that nothing exists below it either.
         Some(group) if !records.has_group(&group) => {
             if records.has_subdomain(&group) {
                 Err(ResponseCode::NoError)

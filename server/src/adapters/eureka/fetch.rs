@@ -138,8 +138,8 @@ impl Feed {
         request: &http::request::Parts,
         target: &FetchTarget,
     ) -> Response {
-        // Read the applied log index before taking the lock. That way, one list refresh is recent
-        // enough for all the requests queued on the lock.
+        // The list only has to be as recent as the request, so read the log index before waiting
+        // for the lock. One refresh then satisfies all the requests that are already waiting.
         let latest = self.components.cluster.raft.registry().applied().index;
         let mut state = self.state.lock().await;
         self.refresh_list(&mut state, latest);
@@ -248,8 +248,9 @@ impl Feed {
         if fetch.has_list() && !has_this_list {
             self.warmup.record_existing_client();
         }
-        // On a fresh installation, clients have no earlier list to lose and needn't wait for the
-        // warmup.
+        // During warmup, reject the request if instances may still be re-registering: either none
+        // has registered yet, or some clients date from an earlier cluster. Otherwise, this is a
+        // fresh installation, where clients have no earlier list to lose.
         let may_be_incomplete = !list.has_eureka_instances() || self.warmup.has_existing_clients();
         if may_be_incomplete && self.warmup.is_active(components) {
             return reject(

@@ -167,9 +167,9 @@ impl Target<'_> {
 
         let stored = mapping::to_info(&self.service, &instance);
 
-        // A newer timestamp means that the registry has missed a change, so the client must
-        // re-register. DOWN reports don't update the stored timestamp, so skip the comparison while
-        // the instance stays down.
+        // Respond with 404, which makes the client re-register, if the registry has missed a
+        // change: the instance is UP again, or the client's timestamp is newer than ours. Ignore
+        // the timestamp while the instance stays down, because DOWN reports don't update our copy.
         let stays_down = is_down(status) && instance.status() == instance::Status::Draining;
         let is_up_again = status == InstanceStatus::Up && stored.status == InstanceStatus::Down;
         if is_up_again || (!stays_down && last_dirty_timestamp > stored.last_dirty_timestamp) {

@@ -3,9 +3,9 @@
 //! This replaces the generated services, which decode an unbounded number of fields and keep a
 //! per-stream buffer as large as the largest response.
 //!
-//! Before a request is decoded, its memory use is estimated from a [`Shape`]. Each shape below
-//! gives the approximate decoded size of one field of a message, and the Protobuf field numbers of
-//! the nested messages whose fields also count.
+//! To reject oversized requests before decoding them, we estimate their memory use from the
+//! [`Shape`]s below. Each describes one message type: roughly how many bytes a decoded field takes,
+//! and which field numbers hold nested messages that must be counted too.
 
 use futures_util::{Stream, StreamExt, stream};
 use http::Response;

@@ -187,8 +187,10 @@ impl Report {
         }
     }
 
-    /// Records response samples, unless a fallback group served the requests. In that case, Envoy
-    /// attributed the responses to the wrong release.
+    /// Records response samples for the group that the requests were routed to.
+    ///
+    /// The samples are dropped if a fallback group served the requests instead, because Envoy
+    /// attributes those responses to the wrong release.
     pub(super) fn add_samples(&mut self, target: &Target, sampled: SampleKey, responses: u64) {
         if target.routed_group.as_ref() == Some(&target.group) {
             let subject = target.subject(Some(target.group.clone()));

@@ -284,8 +284,9 @@ impl ServiceState {
     /// Retains clusters that had endpoints in the previous snapshot but are unused in the current
     /// one.
     fn retain_clusters(&mut self, now: Duration, previous: Option<&ServiceSnapshot>) {
-        // During a total outage, the route references empty clusters. Treat those as in use, so
-        // that the client receives the empty endpoint lists rather than the retained ones.
+        // A cluster is in use if it has usable endpoints or the route refers to it. The second case
+        // matters in a total outage, when the client must receive the routed clusters' empty
+        // endpoint lists rather than retained ones.
         let snapshot = self.snapshot.as_ref();
         let is_in_use = |name: &String| {
             let is_callable = |snapshot: &ServiceSnapshot| {
@@ -313,8 +314,8 @@ impl ServiceState {
         }
     }
 
-    /// Relabels the last sent route and the last acknowledged route with the snapshot's revision,
-    /// if their routing still matches the snapshot.
+    /// Advances the last sent and last acknowledged routes to the snapshot's revision if their
+    /// routing is unchanged, since the client has no new route to acknowledge.
     fn update_route_revisions(&mut self) {
         let Some(snapshot) = &self.snapshot else {
             return;
@@ -390,8 +391,8 @@ impl ServiceState {
             .chain(&self.sendable)
             .collect();
         let is_routed = |cluster: &String| routes.iter().any(|route| route.routes_to(cluster));
-        // A reconnected client may still be using a route from its previous stream, with clusters
-        // unknown to this stream. Assume so until the client acknowledges a new route.
+        // Until the client acknowledges a route on this stream, assume that it's still using one
+        // from a previous stream. We don't know which clusters that route refers to.
         let has_older_route = |retained: &RetainedCluster| {
             !self.has_acked_route && (self.is_caller || retained.resource.is_none())
         };

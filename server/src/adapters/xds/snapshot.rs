@@ -181,9 +181,10 @@ impl ServiceSnapshot {
                     None => vec![part.members],
                 };
 
-                // The by-name cluster must not include fallbacks, so add it before `tiers` is
-                // extended. Envoy gets this cluster even if the current route doesn't use it,
-                // because Envoy may still be on an older route.
+                // Add the by-name cluster, which serves requests that select this group by rule or
+                // hostname. They must never fail over, so do this before adding fallbacks to
+                // `tiers`. Envoy always gets this cluster, because it may still be on an older
+                // route that uses it.
                 let by_name = name(RoutedBy::Name);
                 if audience.is_envoy || routing.clusters().contains(&by_name) {
                     add_cluster(by_name, &tiers);

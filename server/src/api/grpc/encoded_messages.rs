@@ -15,8 +15,9 @@ use crate::net::admission::decoded_size::{CheckedDecoder, Shape};
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 const OK: HeaderValue = HeaderValue::from_static("0");
 
-// These shapes estimate a request's memory use before it's decoded. Each gives the approximate
-// decoded size of one field, and the Protobuf field numbers of the nested messages that also count.
+// To reject oversized requests before decoding them, we estimate their memory use from these
+// shapes. Each describes one message type: roughly how many bytes a decoded field takes, and which
+// field numbers hold nested messages that must be counted too.
 
 /// A request without nested messages.
 static FLAT: Shape = Shape {

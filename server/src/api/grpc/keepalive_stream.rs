@@ -135,8 +135,8 @@ impl Session {
                 tokio::select! {
                     () = stop.cancelled() => {}
                     () = client_shutdown.cancelled() => {}
-                    // An unhealthy replica disconnects the client, but only after attempting the
-                    // first renewal. The instance may be unable to reach any other replica.
+                    // Disconnect the client if this replica is unhealthy. Attempt its first renewal
+                    // before doing so (`has_leases`), in case it can't reach any other replica.
                     _ = self.health.wait_for(|health| health.serving != Serving::Yes), if has_leases => {}
                 }
             };
@@ -276,8 +276,9 @@ impl Session {
         let keepalives = &self.components.instances.keepalives;
         let first_index = keys.len();
 
-        // `moves` counts how often any lease has moved between streams. If the count hasn't changed
-        // since this stream claimed a lease, this stream still holds that lease.
+        // Work out whether this stream still holds every lease in the request. `moves` increases
+        // whenever any lease moves between streams, so a lease that this stream claimed at the
+        // current count can't have moved since.
         let moves = keepalives.move_count();
         let mut holds_all_leases = true;
         for lease in &request.leases {

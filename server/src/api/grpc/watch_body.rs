@@ -136,8 +136,9 @@ impl Session {
 
     /// Queues a `GoingAway` and ends the stream if the replica or connection is shutting down.
     fn poll_going_away(&mut self, context: &mut Context<'_>) {
-        // A replica shutdown disconnects every caller at once, so their reconnects need a wider
-        // window than when a single connection closes.
+        // Count the callers that are about to reconnect, which determines how widely they spread
+        // their attempts. A replica shutdown affects all of them, and a closing connection only
+        // one.
         let leaving_callers = if self.components.callers.server_state.is_stopping() {
             self.components.callers.connected.count()
         } else if self.client_shutdown.as_mut().poll(context).is_ready() {

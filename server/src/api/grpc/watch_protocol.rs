@@ -282,9 +282,9 @@ impl WatchStream {
         connection: ConnectionId,
         mut request: Subscribe,
     ) -> Result<(), Status> {
-        // We keep the request as `known_view`, so remove the service name to free its buffer. Even
-        // a short name can have a large buffer: if a client sends the field twice, the decoder
-        // reuses the first value's allocation.
+        // Take the name out of the request so that its buffer is freed, since the request itself is
+        // kept as `known_view`. Even a short name can have a large buffer: if a client sends the
+        // field twice, the decoder reuses the first value's allocation.
         let name = mem::take(&mut request.service);
         let service = ServiceName::parse(&name).map_err(from_invalid)?;
 
@@ -437,10 +437,10 @@ impl WatchedService {
         let published = self.subscription.latest();
         let revision = published.revision();
 
-        // If the caller's revision is ahead of ours, it usually came from a more up-to-date
-        // replica, so send nothing until we catch up. If we had already applied all committed
-        // changes, however, this cluster can't have committed that revision, and the caller's view
-        // must be replaced.
+        // If the caller is ahead of this replica, send nothing until we catch up, since its view
+        // probably came from a more up-to-date replica. The exception is when we were already
+        // caught up (`is_current`). In that case, this cluster never committed the caller's
+        // revision, so its view must be replaced.
         if !is_current
             && let Some(known_view) = &self.known_view
             && known_view.known_revision > revision

@@ -14,9 +14,10 @@ pub struct CallerCount {
     pub confirmed: usize,
     /// How many callers are rejecting updates.
     pub rejecting: usize,
-    /// How far behind the lagging callers are. Callers are grouped by how many seconds they're
-    /// allowed for an ack (the key), and each value is the lowest revision that they've
-    /// acknowledged.
+    /// The lowest revision that a lagging caller has acknowledged, for each ack deadline.
+    ///
+    /// The key is the number of seconds that a caller is allowed to take to ack a change, which
+    /// depends on the kind of caller.
     pub lowest_behind: BTreeMap<u32, u64>,
 }
 

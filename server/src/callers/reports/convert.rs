@@ -47,8 +47,8 @@ pub(crate) fn load(reported: &v1::GroupLoad) -> Result<ReportedLoad, Invalid> {
     })?;
 
     let errors = reported.errors.min(reported.requests);
-    // Callers send an extra report before an ack. That report only carries in-flight counts, so
-    // don't treat it as a periodic sample.
+    // Only periodic reports count toward `time_in_flight`. Callers also send an extra report before
+    // an ack, which carries nothing but in-flight counts and so has no `last_request_age`.
     let is_sample = reported.last_request_age.is_some();
     let table = Table::from_messages(&reported.methods);
     let load = Load {

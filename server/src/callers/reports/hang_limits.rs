@@ -30,8 +30,8 @@ const CANCELED_WAIT_MIN: Duration = Duration::from_millis(100);
 /// The assumed maximum latency for a service that uses long polling or hasn't responded yet.
 const LONG_POLL_LATENCY: Duration = Duration::from_secs(30);
 
-/// If a group has responded to another request within this window, its pending requests may be long
-/// polls.
+/// How recently a group must have responded to count as responsive. When a responsive group leaves
+/// a request pending, the request may be a long poll rather than hung.
 const RECENT_RESPONSE_WINDOW: Duration = Duration::from_secs(2);
 
 /// Number of responses needed before concluding that a group doesn't use long polling.

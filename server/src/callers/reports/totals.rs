@@ -245,8 +245,8 @@ impl Reports {
 
     /// Updates which of a service's groups are drained.
     ///
-    /// `is_served` means that every active group has a ready instance. If it's true and no drain is
-    /// being tracked, returns without counting the instances.
+    /// `is_served` means that every active group has a ready instance. It enables a fast path: if
+    /// the service is served and had no drained groups before, its instances aren't scanned.
     pub fn update_drains(&self, now: Duration, service: &Service, is_served: bool) {
         let mut drained = self.drained.lock();
         let mut groups = match drained.remove(service.name()) {

@@ -13,11 +13,11 @@ use crate::callers::views::delta::Step;
 use crate::callers::views::encode::{self, Encoded};
 use crate::long_work;
 
-/// Even the smallest view may keep this many steps of history for building deltas. A caller whose
-/// revision predates the history gets a full view.
+/// The history length limit for small views, in steps.
 ///
-/// Large views change more often and cost more to send, so they may keep up to
-/// `instances / STEP_HISTORY_DIVISOR` steps.
+/// A view keeps its recent changes (steps) so that it can build deltas. A caller whose revision
+/// predates that history gets a full view. Large views change more often and cost more to send, so
+/// their limit grows to `instances / STEP_HISTORY_DIVISOR` steps.
 const STEPS_MIN: usize = 64;
 
 /// Limits the history to `instances / STEP_HISTORY_DIVISOR` instance changes. Beyond that, a delta
@@ -122,8 +122,9 @@ impl PublishedView {
     fn extend_history(&mut self, previous: &PublishedView) {
         let step = Step::between(&previous.view, &self.view);
 
-        // The digest is a sum, so it can be updated incrementally. If no caller needed the previous
-        // view's digest, don't compute this view's digest yet either.
+        // Derive this view's digest from the previous one. A digest is a sum over the view's parts,
+        // so subtract the old values of the parts that changed and add their new values. If the
+        // previous digest was never computed, leave this one to be computed on demand.
         if let Some(digest) = previous.digest.get() {
             let digest = digest
                 .wrapping_sub(previous.partial_digest(&step))
@@ -152,9 +153,11 @@ impl PublishedView {
         })
     }
 
-    /// Queues behind other lookups if this view is large and not yet encoded.
+    /// Acquires the lock that makes lookups take turns encoding a large view. Returns `None`
+    /// without waiting if this view is small or already encoded.
     ///
-    /// After acquiring the guard, reread the latest view so that queued lookups share one encoding.
+    /// A newer view may be published during the wait. Reread the latest view after acquiring the
+    /// lock, so that the queued lookups all share one encoding.
     pub(crate) async fn wait_for_lookups(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         match self.encoded.get() {
             None if self.is_large() => Some(self.encoder.lookups.lock().await),

@@ -163,8 +163,9 @@ impl Leases {
                 continue;
             };
             for key in stats.reset() {
-                // A lease that's due for removal has no scheduled check. Schedule a check at the
-                // front of the queue, in case this replica is reelected.
+                // This lease was waiting to be removed, so it has no scheduled check. Schedule one
+                // at the earliest possible time, so that the lease is reevaluated right away if
+                // this replica is reelected.
                 self.leases.schedule_check(&key, LeaseTime::default());
             }
         }
@@ -351,8 +352,9 @@ impl Leases {
                 return;
             };
 
-            // Although this closure does nothing, `update` moves the lease into the current term.
-            // That stops a new leader from counting time before its election against the TTL.
+            // Move the lease into the current term, so that time before this leader's election
+            // doesn't count against the TTL. `update` does that on every call, hence the empty
+            // closure.
             self.update(&key, |_| {});
             let Some(lease) = self.leases.get(&key) else {
                 continue;

@@ -156,11 +156,11 @@ impl KeepaliveStreams {
         self.lessor.displaced_leases(leases)
     }
 
-    /// Handles a change in this replica's Raft role by waking the streams, if any instance's
-    /// address has been reused.
+    /// Handles a change in this replica's Raft role.
     ///
-    /// A new leader hasn't seen earlier keepalives, so an instance whose address was reused must
-    /// send another keepalive to keep its lease.
+    /// An instance whose address was registered by another process must send a prompt keepalive to
+    /// keep its lease. A new leader hasn't seen earlier keepalives, so if there are any such
+    /// instances, this wakes the streams to request another.
     pub fn on_role_changed(&self) {
         if !self.lessor.lock().displaced_leases().is_empty() {
             self.wake_streams();

@@ -76,12 +76,11 @@ impl Lessor {
         }
     }
 
-    /// Gives every lease a full TTL, as after an election. Call this before each check while the
-    /// replica can't serve.
+    /// Gives every lease a full TTL, as after an election. Call this before each lease check while
+    /// the replica can't serve.
     ///
-    /// A replica that can't serve rejects keepalives, so it can't tell which instances are alive.
-    /// It usually loses leadership too, and this method covers the case where it remains the
-    /// leader.
+    /// Such a replica rejects keepalives. It usually loses leadership too, but if it remained the
+    /// leader without this reset, it would expire the leases of live instances.
     pub fn on_not_serving(&mut self) {
         if let Some(term) = self.raft_term {
             self.leases.become_leader(self.clock.now(), term);

@@ -9,9 +9,11 @@ use trimtab_registry::replica::ReplicaId;
 
 use super::LeaseSettings;
 
-/// One replica may receive keepalives from just a few instances of a large service. Its stale
-/// leases therefore only trigger protection if they make up at least `1 / REPLICA_SCOPE_DIVISOR` of
-/// the service's leases.
+/// Sets the minimum size of a mass expiry that's confined to one replica: its stale leases must
+/// make up at least `1 / REPLICA_SCOPE_DIVISOR` of the service's leases.
+///
+/// A replica may receive keepalives from just a few instances of a large service, and losing those
+/// few shouldn't trigger protection.
 const REPLICA_SCOPE_DIVISOR: u64 = 4;
 
 /// A set of instances that could become unreachable together.

@@ -62,10 +62,12 @@ fn degradation(service: &DescribeResponse, now: Timestamp) -> Option<AlarmSummar
         .map(start)
         .min()?;
 
-    // A service's releases share their dependencies, so when only one release is failing, that
-    // release is probably at fault. This only holds while traffic is split. Once one release has
-    // all the traffic, its errors are compared with the errors from before the switch, and a
-    // dependency may have started failing since then.
+    // Decide whether the problem lies in this service rather than in a dependency.
+    //
+    // If traffic is split and only one release is failing, that release is probably at fault,
+    // because all releases share the same dependencies. Without a split, the alarm is weaker
+    // evidence: it compares error rates before and after the switch, and a dependency may have
+    // started failing in between.
     let is_split = service.route().weights.len() > 1;
     let has_own_cause = service.alarms.iter().any(|alarm| match alarm.kind() {
         AlarmKind::ReleaseHighErrorRate => is_split,

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use trimtab_load::findings::{Finding, FiringAlarm, Kind, Subject};
+use trimtab_load::findings::{Finding, FindingKind, FiringAlarm, Subject};
 use trimtab_load::load::Load;
 use trimtab_load::rate::{is_within_noise, misses_share};
 use trimtab_load::service_load::ServiceLoad;
@@ -16,8 +16,8 @@ use trimtab_registry::view::ServiceView;
 
 use super::{action, alarm};
 
-/// A group only counts as receiving too much traffic if its share exceeds twice its weight by this
-/// margin, a fraction of all traffic.
+/// Margin for deciding that a group receives too much traffic. The group's observed share must
+/// exceed `2 * weight + SHARE_TOLERANCE`, where all values are fractions of the total traffic.
 const SHARE_TOLERANCE: f64 = 0.01;
 
 /// Converts an error rate or latency finding to an alarm. If the alarm suggests a rollback that
@@ -44,10 +44,10 @@ pub(crate) fn from_finding(service: &ServiceName, finding: Finding) -> Alarm {
 /// rate or latency alarm.
 pub(in crate::monitor) fn to_firing(alarm: &Alarm, age: Duration) -> Option<FiringAlarm> {
     let kinds = [
-        Kind::ServiceHighErrorRate,
-        Kind::ReleaseHighErrorRate,
-        Kind::ReleaseHighLatency,
-        Kind::InstanceHighErrorRate,
+        FindingKind::ServiceHighErrorRate,
+        FindingKind::ReleaseHighErrorRate,
+        FindingKind::ReleaseHighLatency,
+        FindingKind::InstanceHighErrorRate,
     ];
     Some(FiringAlarm {
         kind: kinds
@@ -58,12 +58,12 @@ pub(in crate::monitor) fn to_firing(alarm: &Alarm, age: Duration) -> Option<Firi
     })
 }
 
-fn alarm_kind(kind: Kind) -> AlarmKind {
+fn alarm_kind(kind: FindingKind) -> AlarmKind {
     match kind {
-        Kind::ServiceHighErrorRate => AlarmKind::HighErrorRate,
-        Kind::ReleaseHighErrorRate => AlarmKind::ReleaseHighErrorRate,
-        Kind::ReleaseHighLatency => AlarmKind::ReleaseHighLatency,
-        Kind::InstanceHighErrorRate => AlarmKind::InstanceHighErrorRate,
+        FindingKind::ServiceHighErrorRate => AlarmKind::HighErrorRate,
+        FindingKind::ReleaseHighErrorRate => AlarmKind::ReleaseHighErrorRate,
+        FindingKind::ReleaseHighLatency => AlarmKind::ReleaseHighLatency,
+        FindingKind::InstanceHighErrorRate => AlarmKind::InstanceHighErrorRate,
     }
 }
 

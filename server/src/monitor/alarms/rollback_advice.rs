@@ -47,8 +47,11 @@ pub(super) fn adjust(alarm: &mut Alarm, service: &ServiceName, stored: &StoredSt
     }
 }
 
-/// Restores the suggested `rollback` if it targets a new release and the previous release can take
-/// the traffic.
+/// Sets `rollback` as the alarm's action if it targets a new release and the previous release can
+/// take the traffic.
+///
+/// If the target isn't a new release, clears the advice instead. If the previous release lacks
+/// capacity, advises scaling it up first.
 fn keep_rollback_if_safe(alarm: &mut Alarm, rollback: Action, stored: &StoredState) {
     let candidate = stored
         .rollback_candidates

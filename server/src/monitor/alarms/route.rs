@@ -68,7 +68,10 @@ impl<'a> RouteGap<'a> {
             return None;
         }
 
-        let serving = coverage.groups.iter().filter(|group| group.weight > 0);
+        let serving = coverage
+            .groups
+            .iter()
+            .filter(|group| receives_traffic(group));
         Some(RouteGap {
             view,
             coverage,
@@ -78,10 +81,10 @@ impl<'a> RouteGap<'a> {
         })
     }
 
-    /// Selects the alarms for the current fallback level.
+    /// Builds the alarms, choosing them by where the traffic is going instead (the fallback level).
     ///
-    /// Drains and fallback routes take precedence, because each has a specific fix regardless of
-    /// where traffic is going.
+    /// If an instance was drained or the view has a fallback route, the alarm reports that
+    /// regardless of the level, because each has a specific fix.
     fn alarms(&self) -> Vec<Alarm> {
         if let Some(instance) = first_drained(self.view, &self.missing) {
             return vec![self.drained_alarm(instance)];
@@ -175,7 +178,7 @@ impl<'a> RouteGap<'a> {
         let serving = join_names(&self.serving);
         self.missing
             .iter()
-            .filter(|group| group.weight == 0)
+            .filter(|group| !receives_traffic(group))
             .map(|group| replaced_group_alarm(group, &serving, switch.clone()))
             .collect()
     }
@@ -355,6 +358,11 @@ fn switch_action(view: &ServiceView, coverage: &Coverage<'_>) -> Option<Action> 
 
 fn reroute_action(view: &ServiceView) -> Option<Action> {
     command(format!("trimtab reroute {}", view.service))
+}
+
+/// Returns `true` if the group has effective weight after fallback, whatever its route weight is.
+fn receives_traffic(group: &CoveredGroup<'_>) -> bool {
+    group.weight > 0
 }
 
 fn is_ready(group: &&CoveredGroup<'_>) -> bool {

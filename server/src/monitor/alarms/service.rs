@@ -33,8 +33,9 @@ pub(in crate::monitor) fn alarms(
         route::alarms(view, has_successes)
     };
 
-    // Observed traffic only reflects the weights if callers can follow the route and the load
-    // window starts after the latest route change.
+    // Decide whether observed traffic can be compared with the weights. Callers must be able to
+    // follow the route, and the load window must only contain requests sent since the latest route
+    // change.
     let follows_route = alarms.is_empty() && !is_gone;
     let is_settled = follows_route && details.time_until_settled.is_zero();
 

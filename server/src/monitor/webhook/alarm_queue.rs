@@ -145,8 +145,10 @@ impl AlarmQueue {
                 queue.pop_front();
                 events.push(self.mark_sent(subject, transition, current.clone()));
             } else if decision == Decision::Suppress && queue.len() >= 2 {
-                // If the alarm was already firing before this replica became the leader, keep its
-                // resolved event. The previous leader may have sent the firing event.
+                // This transition was reversed by the next one while it was suppressed, so drop
+                // both. The exception is an alarm that was already firing when this replica became
+                // the leader. The previous leader may have sent its firing event, so keep the
+                // resolved event.
                 let dropped = if transition.change == Change::AlreadyFiring {
                     1
                 } else {
@@ -204,9 +206,9 @@ impl AlarmQueue {
             };
         }
 
-        // Each incident produces only one notification, so first wait for load reports to reveal
-        // the cause and symptoms. Each caller sends one report per second. `abs_diff` guards
-        // against the wall clock going backward.
+        // Delay alarms about failing requests until load reports, which callers send every second,
+        // show which service is the cause. The incident then produces one notification instead of
+        // one per affected service. `abs_diff` guards against the wall clock going backward.
         let age = status_at.abs_diff(transition.at);
         match transition.alarm.kind() {
             AlarmKind::HighErrorRate | AlarmKind::ServiceDown | AlarmKind::ReleaseHighErrorRate

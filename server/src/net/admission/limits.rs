@@ -112,9 +112,8 @@ pub(crate) const XDS_STREAMS_MAX: u32 = 100;
 
 /// The HTTP/2 connection window, which bounds unread request data.
 ///
-/// h2 also derives its limit on queued small frames from the window, allowing one frame per 512
-/// bytes. It closes connections that exceed the limit. A burst of 1,000 requests needs a 1 MiB
-/// window.
+/// The window must be 1 MiB to accommodate a burst of 1,000 requests. That's because h2 allows one
+/// queued small frame per 512 bytes of window, and closes connections that exceed this limit.
 pub(crate) const RECEIVE_WINDOW_BYTES: u32 = 1 << 20;
 
 /// Per-stream send buffer size. A single large message can exceed it, because messages are buffered

@@ -98,8 +98,9 @@ pub(super) fn shed_new_callers(
     }
 
     connection.record_shed(protocol);
-    // A rejected xDS client keeps retrying on the same connection, so close the connection to force
-    // a failover. Leave it open if it has already carried an admitted subscription.
+    // Close the connection to make the xDS client try another replica, since it would otherwise
+    // keep retrying here. If an earlier stream on this connection was admitted, leave the
+    // connection open so that the stream isn't cut off.
     if matches!(protocol, Protocol::Xds) && connection.subscribed.get().is_none() {
         connection.client.shutdown.cancel();
     }

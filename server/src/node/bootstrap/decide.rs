@@ -78,8 +78,9 @@ pub(super) fn decide_new_cluster(
         initial_members.insert(*id, member);
     }
 
-    // A peer may have created the cluster a moment ago. If it used the same members and disk IDs,
-    // this replica will write an identical initial state.
+    // Create the cluster once every peer has responded. A peer may have created it a moment ago,
+    // which is fine if it used the same members and disk IDs: this replica will then write an
+    // identical initial state.
     let all_responded = unresponsive.is_empty() && reasons_to_wait.is_empty();
     let has_same_initial_members = |member: &IdentifyResponse| {
         member.cluster_id == cluster_id(&initial_members) && member.known_disk == replica.disk_id
@@ -168,8 +169,9 @@ pub(super) fn decide_join(
         .flatten()
         .filter(|response| response.cluster_id != 0);
 
-    // Require all responding members to agree, because a removed replica (or an attacker with its
-    // key) can still respond.
+    // Wait until all responding members agree on the cluster ID and on whether this replica was
+    // removed. A single response can't be trusted, because it could come from a removed replica or
+    // an attacker with that replica's key.
     let disagree = |a: &IdentifyResponse, b: &IdentifyResponse| {
         a.cluster_id != b.cluster_id || a.removed != b.removed
     };

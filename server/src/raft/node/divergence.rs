@@ -223,8 +223,9 @@ impl Replica {
             return Some(LogMismatch::ConflictingEntries);
         }
 
-        // Only check the log length of a leader that we haven't accepted yet. If an accepted
-        // leader's log looks too short, the message just arrived out of order.
+        // A leader's log must include every entry committed here, so a shorter log is a mismatch.
+        // Skip this check once the leader has been accepted. From then on, a log that looks too
+        // short only means that an old message arrived out of order.
         let is_new = self.divergence.accepted != Some(leadership);
         (is_new && log.last_index < self.commit()).then_some(LogMismatch::ShortLog)
     }

@@ -7,8 +7,8 @@ use raft::eraftpb::SnapshotMetadata;
 
 use super::*;
 
-/// If the last snapshot is smaller than this, snapshots are cheap, so the entry count alone
-/// triggers the next one.
+/// Size below which a snapshot is considered cheap. After a cheap snapshot, the number of new
+/// entries alone triggers the next one, regardless of their size.
 const SMALL_SNAPSHOT_BYTES_MAX: u64 = 1 << 20;
 
 /// After a large snapshot, the log must grow to a quarter of that snapshot's size before the entry

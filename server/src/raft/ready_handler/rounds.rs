@@ -74,9 +74,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
 
         let end = LogEnd::after(&save).unwrap_or(self.durable_end);
-        // If this write fails, the log on disk may end at either its old or its new position.
-        // Record the lower of the two until the write succeeds. Otherwise, `reopen` could falsely
-        // report lost entries.
+        // After a disk failure, `reopen` reports lost entries if the log ends before `durable_end`.
+        // A failed write can leave the log ending at either its old or its new position, so record
+        // the lower of the two until the write succeeds.
         self.durable_end = self.durable_end.min(end);
         self.parts.store.save(Round {
             installed: save.snapshot.as_ref(),
@@ -176,9 +176,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     pub(super) fn report_role(&mut self) {
         let status = self.status();
-        // As a follower, this replica may have replied to a sender with a member's replica ID but a
-        // different disk ID. A leader must only send to members, so make the transport forget such
-        // senders.
+        // On becoming the leader, reset the transport so that it only sends to members. As a
+        // follower, this replica may have been replying to a non-member that has a member's replica
+        // ID but a different disk ID.
         if status.role == Role::Leader {
             self.parts.transport.set_members(self.replica.membership());
         }

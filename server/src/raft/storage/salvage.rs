@@ -43,9 +43,10 @@ pub fn salvage(directory: &Path) -> Option<SalvagedLog> {
     let names = files.list().ok()?;
     let numbers = || names.iter().filter_map(|name| segment_number(name));
     let newest = numbers().max()?;
-    // Try every segment number down to the lowest on disk, so that a missing segment in between
-    // counts as damage. If the oldest segment is missing, the next segment's header reveals the
-    // gap. `take` bounds the work if a stray file has a much lower number.
+    // Visit the older segments by counting down, rather than by listing the files, so that a
+    // missing segment fails to read and counts as damage. (A missing oldest segment is detected
+    // later, from the next segment's header.) `take` bounds the work if a stray file has a much
+    // lower number.
     let older = (numbers().min()?..newest).rev().take(names.len());
 
     let mut newest_records = read_records(files.as_ref(), newest);

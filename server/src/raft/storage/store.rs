@@ -219,9 +219,9 @@ impl Storage {
 
         self.check_files()?;
         self.resume(log)?;
-        // Create a new segment to verify that there's free space. Writes to the current segment
-        // succeed even on a full disk because it's preallocated, so the replica would otherwise
-        // resume and then fail again.
+        // Verify that the disk has free space by creating a new segment. Writing to the current
+        // segment wouldn't prove that, because its space is preallocated. Without this check, the
+        // replica could resume on a full disk and then fail again.
         self.start_segment(None)
     }
 

@@ -30,8 +30,9 @@ pub(super) fn before_last_change(
             .rules
             .filter_groups(|name| can_restore_rules(service, name, change.revision));
         if after.policy != current.policy || rules != current.rules {
-            // An earlier rollback restored this change's weights, but kept a newer policy or newer
-            // rules. Restore the policy and rules before going further back.
+            // The current route has this change's weights, but an earlier rollback left a newer
+            // policy or newer rules in place. Restore this change in full before going further
+            // back.
             return restore_exact(service, after, change.revision);
         }
 

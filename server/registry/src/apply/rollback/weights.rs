@@ -55,9 +55,13 @@ pub(super) fn route_without(
         .find_map(|change| change.after.weights.filter_groups(can_serve));
     let before = raise.and_then(|raise| before_raise(service, current, raise));
     let restored_route = match (before, last_serving) {
+        // Rule 1: no other group has changed since the release gained traffic.
         (Some(before), _) if !weighted.any(|group| group.were_others_changed) => before,
+        // Other groups have changed, but both rules give the same weights.
         (Some(before), Some(last)) if before.route.weights == last => before,
+        // Rule 2 found no usable group, so fall back to rule 1.
         (Some(before), None) => before,
+        // Rule 2: the earlier weights are outdated or unavailable.
         (_, Some(last)) => {
             let warning = raise.map(|raise| {
                 format!(
@@ -96,8 +100,9 @@ fn limit_newer_releases(
         return Ok(restored_route);
     };
 
-    // Capping the newer release only works if an older group has instances. Callers would send an
-    // empty group's share to the newer release anyway.
+    // Try to keep newer releases at their current weights and give the rest to older groups. That
+    // requires an older group with instances, because callers would redirect an empty group's share
+    // to the newer release.
     let has_older = weights
         .iter()
         .any(|(name, _)| !is_newer(name) && has_instances(name));

@@ -49,8 +49,8 @@ impl Registry {
             _ => None,
         });
 
-        // Any shift ends the analysis of a shipped release, even if the weights don't change. A
-        // no-op shift may emit no event, so read the affected services from the command.
+        // Include every service named in a shift, even if it emitted no event. A shift that leaves
+        // the weights unchanged still ends the analysis of a shipped release.
         let shifts = match command {
             Command::Shift(request) => &request.shifts[..],
             _ => &[],

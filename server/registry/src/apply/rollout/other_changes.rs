@@ -18,11 +18,13 @@ use crate::model::route::format_weights;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// Targets the current rollout's canary if the rollback doesn't name a group.
+    /// Fills in the current rollout's canary as the target of a rollback that names no group.
     ///
-    /// Otherwise, a rollback before the rollout's first step would undo the previous release. The
-    /// operator may also be racing an automatic rollback, so a rolled-back canary remains the
-    /// default target until the route next changes.
+    /// The usual default is the group that last gained weight, but before the rollout's first step,
+    /// that's still the previous release.
+    ///
+    /// A canary that was already rolled back remains the target until the route next changes,
+    /// because the operator's request may arrive just after an automatic rollback.
     pub(crate) fn rollback_target<'a>(
         &self,
         request: &'a RollbackTarget,
@@ -267,8 +269,9 @@ impl Registry {
                 // back overwrite the new weights.
                 updated_rollout.awaits_teardown &= !uses_control;
                 updated_rollout.can_step_back = false;
-                // Don't bump the rollout's revision. Comparing revisions then shows that the route
-                // changed after the rollout.
+                // Store the rollout without bumping its revision. The monitor recognizes that a
+                // finished rollout has been superseded when the route's revision is newer than the
+                // rollout's.
                 self.rollouts.store(Arc::new(updated_rollout));
             }
         }

@@ -141,9 +141,10 @@ impl Registry {
         Ok(self.store_with_outcome(at, rollout, output))
     }
 
-    /// Cancels a rollout's pending teardown if its controls are already gone.
+    /// Cancels the pending teardown of each rollout whose controls are already gone.
     ///
-    /// No two pending teardowns share a control, so this keeps their number within the group limit.
+    /// This bounds the number of rollouts awaiting teardown. Each remaining one has a control group
+    /// of its own, and a service can only have a limited number of groups.
     fn cancel_obsolete_teardowns(&mut self, service: &ServiceName) {
         let obsolete: Vec<_> = self
             .rollouts

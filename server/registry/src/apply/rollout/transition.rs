@@ -96,9 +96,9 @@ impl Registry {
             Move::TryRollBack if is_running && rollout.step > Some(0) => {
                 self.check_roll_back(rollout)?;
 
-                // If this trial rollback fails, the canary must not end up with more traffic than
-                // it has now. Forget any higher step, so that `go_to_step` records the current step
-                // as the place to return to.
+                // Make the current step the one to return to if this trial rollback fails.
+                // `go_to_step` would otherwise keep the higher step saved by an earlier step back,
+                // and the canary would end up with more traffic than it has now.
                 rollout.stepped_back_from = None;
                 let forced = Change {
                     force: true,

@@ -62,8 +62,8 @@ impl Registry {
         let canary = check_group(rollout, request)?;
 
         let is_named = request.group.is_some() || request.expected_id.is_some();
-        // If the rollout is already rolled back, aborting it again is harmless. If the route has
-        // changed since, however, the operator may be trying to undo that later change.
+        // Aborting a rolled-back rollout is a harmless duplicate, but only if the route hasn't
+        // changed since. If it has, the operator may be trying to undo that later change.
         let is_duplicate = rollout.state == State::RolledBack
             && self.newest_route_revision([&request.service])
                 <= rollout.route_revision.max(rollout.id);

@@ -51,8 +51,8 @@ pub(super) fn select(service: &Service, request: &Teardown) -> Selection {
     for group in service.groups() {
         let name = &group.name;
         let reason = if predecessors.contains(&name) {
-            // A group that never had weight can't be the predecessor. It's a new group that reuses
-            // the name.
+            // The name matches, but a new build may be reusing it. That's certain if the group
+            // never had weight, and possible if a process has started since it lost its traffic.
             let may_be_new = !group.had_weight || service.may_run_new_build(group);
             if group.retiring || !may_be_new {
                 selection.groups.push(name.clone());

@@ -129,9 +129,9 @@ impl Plan {
         plan.steps.retain(|step| *step < share);
         plan.steps.push(share);
 
-        // A bake must span enough analysis intervals to fill an analysis window. An interval is
-        // never longer than the step time, so lowering the step time fits more intervals into a
-        // short bake.
+        // Shorten the step time for a short bake, so that it collects enough data to fill an
+        // analysis window. Canary analysis collects data in intervals that are never longer than
+        // the step time, so a shorter step time fits more of them into the bake.
         if plan.bake_seconds < plan.step_seconds {
             plan.step_seconds = (plan.bake_seconds / BAKE_INTERVALS_MIN).max(1);
         }

@@ -117,9 +117,9 @@ impl Service {
                 continue;
             };
 
-            // An older release counts as known good if it once served until a successor replaced
-            // it, even if it has been reverted since. Moving traffic back to such a release
-            // normally isn't a new deploy.
+            // Decide whether this is a new deploy or a return to a known good release. A release is
+            // known good if it's older than those that had the traffic, and it once served until a
+            // successor replaced it. Being reverted later doesn't change that.
             let is_older = oldest_before.is_some_and(|oldest| group.created < oldest);
             let is_known_good = group.was_replaced && is_older;
             // A canary is always a new release, even under a name that was used before.
@@ -146,8 +146,8 @@ impl Service {
     fn record_emptied_groups(&mut self, change: &RouteChange, raised: &RaisedGroups) {
         let is_rollback = match change.kind {
             ChangeKind::Rollback => !raised.undoes_rollback,
-            // If a canary below 100% drops a group to 0, that group is the previous canary being
-            // rolled back.
+            // A canary request below 100% only empties a group when it replaces the previous
+            // canary, which counts as rolling that canary back.
             ChangeKind::Canary => change.after.weights.only().is_none(),
             _ => false,
         };

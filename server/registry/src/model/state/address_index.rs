@@ -307,8 +307,8 @@ impl Registry {
                 .rev()
         };
 
-        // If this process also made the previous registration at this address, the older instances
-        // were already displaced then.
+        // There's nothing to displace if this is the first registration at the address, or if the
+        // previous one came from the same process and has already displaced the older instances.
         let is_same_process = |(_, last): (_, &Arc<Instance>)| {
             instance.process_id.is_some() && last.is_same_process_as(instance)
         };

@@ -25,6 +25,7 @@ const ERROR_RATE_MAX: f64 = 0.5;
 /// The `error-rate` signal's default threshold ratio.
 const DEFAULT_RATIO: f64 = 1.5;
 
+/// The canary's actual and allowed errors, from which the bake's upper bound is checked.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Bake {
     /// The canary's errors in this step. Intervals in which the control had an outage count for
@@ -33,7 +34,7 @@ pub(super) struct Bake {
     pub(super) failures: Breakdown,
     /// Number of errors allowed among the requests in `failures`.
     #[prost(double, tag = "2")]
-    allowed: f64,
+    allowed_errors: f64,
 }
 
 /// Keeps a bake waiting while the canary's overall fault rate exceeds the threshold, or most canary
@@ -73,7 +74,7 @@ pub(super) fn assess_excess(fault: Fault, step: &Totals) -> Option<Assessment> {
 impl Bake {
     pub(super) fn start_step(&mut self) {
         self.failures = Breakdown::default();
-        self.allowed = 0.0;
+        self.allowed_errors = 0.0;
     }
 
     pub(super) fn record(
@@ -95,24 +96,24 @@ impl Bake {
         let margin = (baseline / 2.0).clamp(MARGIN_MIN, MARGIN_MAX) + extra_margin.max(0.0);
 
         self.failures.merge(canary, weight);
-        self.allowed += (baseline + margin) * canary.all.requests * weight;
+        self.allowed_errors += (baseline + margin) * canary.all.requests * weight;
     }
 
     /// Blocks the bake until the upper confidence bound on the canary's error rate is within the
     /// allowed rate.
-    pub(super) fn insufficient_evidence(&self, step: &Totals) -> Option<Assessment> {
+    pub(super) fn assess_upper_bound(&self, step: &Totals) -> Option<Assessment> {
         let all = self.failures.all;
-        let rest = self.failures.without_outlier();
+        let without_outlier = self.failures.without_outlier();
 
         // Most requests must succeed, no matter how badly the control is doing.
-        let allowed = (self.allowed / all.requests).min(ERROR_RATE_MAX);
-        if rest.upper_bound() <= allowed {
+        let allowed_rate = (self.allowed_errors / all.requests).min(ERROR_RATE_MAX);
+        if without_outlier.upper_bound() <= allowed_rate {
             return None;
         }
 
-        // With no requests, `allowed` is meaningless, so assume the smallest margin.
+        // With no requests, `allowed_rate` is meaningless, so assume the smallest margin.
         let margin = if all.requests > 0.0 {
-            allowed
+            allowed_rate
         } else {
             MARGIN_MIN
         };
@@ -122,10 +123,10 @@ impl Bake {
         let rates =
             Sides::new(step.canary.all, step.control).map(|side| side.mean().unwrap_or(0.0));
 
-        if rest.mean() > Some(allowed) {
+        if without_outlier.mean() > Some(allowed_rate) {
             let finding = Errors::AboveBakeLimit {
                 rates,
-                limit: allowed,
+                limit: allowed_rate,
             };
             return Some(Assessment::new(Classification::Inconclusive, finding));
         }
@@ -137,8 +138,8 @@ impl Bake {
         } else {
             Finding::Errors(Errors::NotProvenLow {
                 rates,
-                upper_bound: rest.upper_bound(),
-                limit: allowed,
+                upper_bound: without_outlier.upper_bound(),
+                limit: allowed_rate,
             })
         };
         Some(Assessment::new(Classification::TooFewRequests, finding))

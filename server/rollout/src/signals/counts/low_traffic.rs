@@ -21,18 +21,21 @@ pub(super) fn is_low_traffic(context: &Context<'_>) -> bool {
 }
 
 /// Blocks a low-traffic bake until both releases have received enough requests.
-pub(super) fn missing_requests(context: &Context<'_>, step: &Totals) -> Option<Assessment> {
+pub(super) fn assess_sample_sizes(context: &Context<'_>, step: &Totals) -> Option<Assessment> {
     let canary = step.canary.without_outlier();
-    let control = step.control;
+    if let Some(assessment) = assess_canary_requests(context, canary.requests) {
+        return Some(assessment);
+    }
 
-    too_few_requests(context, canary.requests).or_else(|| {
-        (control.requests == 0.0)
-            .then(|| Assessment::new(Classification::TooFewRequests, NoData::NoControlRequests))
-    })
+    if step.control.requests == 0.0 {
+        let finding = NoData::NoControlRequests;
+        return Some(Assessment::new(Classification::TooFewRequests, finding));
+    }
+    None
 }
 
 /// Blocks a bake until the canary has received enough `requests`.
-pub(in crate::signals) fn too_few_requests(
+pub(in crate::signals) fn assess_canary_requests(
     context: &Context<'_>,
     requests: f64,
 ) -> Option<Assessment> {

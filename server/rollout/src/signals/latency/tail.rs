@@ -47,16 +47,14 @@ impl Tails {
 
     /// Compares p95 and p99.
     ///
-    /// Histograms aren't broken down by method or user, so a different request mix or a single user
-    /// can inflate a percentile. To correct for this, `means` supplies mean latencies with both
-    /// effects removed. The gap between those means and the raw means is the latency that the
-    /// effects added. That gap is converted to a fraction of slow canary requests, which the
-    /// comparison then excludes.
+    /// A different request mix or a single user can inflate a percentile, and histograms aren't
+    /// broken down by either. `adjusted_means` supplies mean latencies without those effects, which
+    /// are used to estimate how many of the canary's slowest requests to exclude.
     pub(super) fn compare(
         &self,
         context: &Context<'_>,
         rule: &Rule,
-        means: impl Fn() -> Option<Sides<f64>>,
+        adjusted_means: impl Fn() -> Option<Sides<f64>>,
     ) -> impl Iterator<Item = MeanComparison> {
         [("p95", 0.95), ("p99", 0.99)]
             .into_iter()
@@ -66,7 +64,7 @@ impl Tails {
                     quantity: Quantity::Percentile(name),
                     ..rule.clone()
                 };
-                self.compare_percentile(context, &rule, rank, &means)
+                self.compare_percentile(context, &rule, rank, &adjusted_means)
             })
     }
 
@@ -76,10 +74,10 @@ impl Tails {
         context: &Context<'_>,
         rule: &Rule,
         rank: f64,
-        means: &impl Fn() -> Option<Sides<f64>>,
+        adjusted_means: &impl Fn() -> Option<Sides<f64>>,
     ) -> Option<MeanComparison> {
         let compare = |excluded_fraction: f64| {
-            let now = context.clock.seen;
+            let now = context.clock.observed_intervals;
             let ranks = Sides::new(rank - excluded_fraction, rank);
             rule.compare(
                 context,
@@ -91,20 +89,23 @@ impl Tails {
             )
         };
 
-        let overall = compare(0.0)?;
-        if !overall.metric.exceeds_threshold {
-            return Some(overall);
+        let unadjusted = compare(0.0)?;
+        if !unadjusted.metric.exceeds_threshold {
+            return Some(unadjusted);
         }
 
-        let unweighted = Sides::from_fn(|side| {
+        let raw_means = Sides::from_fn(|side| {
             let sum: Load = self.window.iter().map(|(_, loads)| &loads[side]).sum();
             sum.mean_latency().map(millis)
         });
-        let unweighted = unweighted.both()?;
-        let means = means()?;
-        let added_latency = unweighted.canary - unweighted.control * means.canary / means.control;
+        let raw_means = raw_means.both()?;
+        let adjusted_means = adjusted_means()?;
+
+        // Convert the latency that the request mix added into a fraction of slow requests.
+        let added_latency =
+            raw_means.canary - raw_means.control * adjusted_means.canary / adjusted_means.control;
         let excluded_fraction =
-            (added_latency / (overall.metric.threshold() - unweighted.control)).max(0.0);
+            (added_latency / (unadjusted.metric.threshold() - raw_means.control)).max(0.0);
 
         let mut adjusted = compare(excluded_fraction)?;
         if !adjusted.metric.exceeds_threshold {
@@ -112,7 +113,7 @@ impl Tails {
         }
 
         // Report the unadjusted percentile so that it matches the operator's dashboards.
-        adjusted.metric = overall.metric;
+        adjusted.metric = unadjusted.metric;
         Some(adjusted)
     }
 }
@@ -122,7 +123,9 @@ impl Measurements for Percentile<'_> {
         let value = |side| {
             let mut sum = Latencies::default();
             let window = self.tails.window.iter();
-            for (_, loads) in window.filter(|(at, _)| ages.contains(&(self.now - at))) {
+            for (_, loads) in
+                window.filter(|(completed_at, _)| ages.contains(&(self.now - completed_at)))
+            {
                 sum.merge(&loads[side].latencies);
             }
             sum.quantile(self.ranks[side]).map(millis)
@@ -130,7 +133,7 @@ impl Measurements for Percentile<'_> {
         Sides::from_fn(value).both()
     }
 
-    fn count(&self) -> usize {
+    fn observation_count(&self) -> usize {
         self.tails.window.len()
     }
 

@@ -34,7 +34,7 @@ impl Responses {
             })
             .map(|feature| feature.name.to_owned())
             .collect();
-        let ignored = if also_missing.is_empty() {
+        let scope_to_ignore = if also_missing.is_empty() {
             name
         } else {
             method
@@ -49,7 +49,7 @@ impl Responses {
         assessment.add_finding(match classification {
             Classification::WorseCount => Finding::SuggestIgnore {
                 signal: RESPONSES,
-                detail: Some(ignored.to_owned()),
+                detail: Some(scope_to_ignore.to_owned()),
             },
             _ => Finding::NotSignificant,
         });
@@ -70,20 +70,20 @@ impl Responses {
             return Assessment::new(Classification::Skipped, NoData::NoSamples);
         }
 
-        let compared = Response::Compared {
+        let finding = Response::Compared {
             samples,
             with_fields,
         };
-        let mut assessment = Assessment::new(Classification::Pass, compared);
+        let mut assessment = Assessment::new(Classification::Pass, finding);
 
-        let unsampled: Vec<String> = self
-            .methods
+        let unsampled_methods: Vec<String> = self
+            .is_sampled_by_method
             .iter()
             .filter(|(_, has_sample)| !**has_sample)
             .map(|(name, _)| name.clone())
             .collect();
-        if !unsampled.is_empty() {
-            assessment.add_finding(Response::NotSampled(unsampled));
+        if !unsampled_methods.is_empty() {
+            assessment.add_finding(Response::NotSampled(unsampled_methods));
         }
         assessment
     }

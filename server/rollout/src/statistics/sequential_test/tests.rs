@@ -19,7 +19,7 @@ fn record(test: &mut SequentialTest, canary: &Value, control: &Value) {
         Threshold::new(1.5, 0.001),
         &canary.into(),
         control,
-        requests,
+        Some(requests),
     );
 }
 

@@ -16,8 +16,10 @@ use super::fetch::{Ack, CallerId, Fetch, Scope};
 /// another 35.
 pub(super) const LIST_LIFETIME: Duration = Duration::from_secs(70);
 
-/// How soon a client is expected to fetch the full list after a hash mismatch, unless the client
-/// ignores hashes. Cookieless delta requests always get a mismatched hash.
+/// How long a cookieless client has to follow a delta request with a full fetch.
+///
+/// These clients always get a delta with a mismatched hash, which triggers a full fetch unless the
+/// client ignores hashes.
 const FULL_FETCH_WINDOW: Duration = Duration::from_secs(5);
 
 /// Number of mismatched deltas without a full fetch before a client is assumed to ignore hashes.

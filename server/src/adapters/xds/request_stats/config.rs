@@ -154,8 +154,8 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     let has_response = has_response_filter();
 
     let latency = latency_format();
-    // A route only has a name if it enables the Lua filter. Export the route name so that the
-    // replica knows whether per-method series also cover these requests.
+    // Export the route name so that the replica doesn't count requests twice. Only routes that
+    // enable the Lua filter have a name, and their requests also appear in the per-method series.
     let by_group = format!("||%ROUTE_NAME%|{STATUS}|{TARGET}");
     let requests = json!({ "histograms": [stat("requests", &by_group, Some(&latency))] });
 

@@ -15,8 +15,8 @@ const RETRY_ON: &str = "connect-failure,refused-stream,reset-before-request";
 
 /// Number of attempts before Envoy moves on to the next endpoint priority.
 ///
-/// Envoy only ejects some of a group's instances, even if all of them are dead. Requests therefore
-/// depend on retries to reach a fallback group.
+/// Retries are how a request reaches a fallback group when its own group is down. Outlier detection
+/// isn't enough, because Envoy only ejects some of a group's instances.
 const ATTEMPTS_PER_PRIORITY: i32 = 2;
 
 /// Enough retries to try the client's zone, the other zones and one fallback group.

@@ -115,9 +115,9 @@ impl ClusterPolicy {
     }
 
     fn outlier_detection(self, user_agent: UserAgent) -> OutlierDetection {
-        // The base config only ejects instances after connection failures. gRPC clients ignore that
-        // setting. Ejection by success rate is disabled, because a single error would eject an
-        // instance if all the others were error-free.
+        // Start with a config that only ejects instances after connection failures, which has no
+        // effect on gRPC clients. Turn off ejection by success rate: it compares instances with
+        // each other, so one error could eject an instance whose peers have none.
         let unreachable = OutlierDetection {
             interval: DETECTION_INTERVAL.try_into().ok(),
             base_ejection_time: UNREACHABLE_EJECTION.try_into().ok(),

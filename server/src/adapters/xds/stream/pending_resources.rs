@@ -94,8 +94,8 @@ impl Stream {
             };
         }
 
-        // If only an older route uses this cluster, the client will drop it after accepting the
-        // new route.
+        // Leave the endpoints alone if only an older route uses this cluster. The client will drop
+        // the cluster once it accepts the new route.
         let is_subscribed = self.subscription(Type::Cluster).names.contains(name);
         if is_subscribed && !state.routes_to(name) {
             return Content::Unchanged;
