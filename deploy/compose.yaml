@@ -1,6 +1,6 @@
 # Runs three replicas locally on 127.0.0.1:7071, 7072 and 7073. Run the first command only once, to
 # generate certificates in the "certs" volume. The second copies out the operator certificate for
-# the CLI.
+# the CLI. Experimental: this file hasn't been tested.
 #
 #   docker compose -f deploy/compose.yaml up --build certificates
 #   docker compose -f deploy/compose.yaml cp certificates:/var/lib/trimtab/operator-admin operator
