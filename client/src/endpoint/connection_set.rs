@@ -57,9 +57,11 @@ struct State {
     connections: Vec<Connection>,
     next_id: u64,
     last_close_reason: CloseReason,
-    /// Whether a request was sent since the last [`ConnectionSet::take_was_used`].
+    /// Whether a request has started since the last [`ConnectionSet::take_was_used`]. Used after a
+    /// disconnect to decide whether the connection was healthy.
     was_used: bool,
-    /// Whether a request has started since the last [`ConnectionSet::tick`].
+    /// Whether a request has started since the last [`ConnectionSet::tick`]. Keeps the endpoint
+    /// from looking idle when its requests start and finish between ticks.
     used_since_tick: bool,
 }
 

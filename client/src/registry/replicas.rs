@@ -104,8 +104,8 @@ struct Inner {
     was_last_request_refused: AtomicBool,
     /// `None` for plaintext connections.
     credentials: Option<Credentials>,
-    /// When the first failover happened after the last successful response. Starts the
-    /// [`FORGET_REVOKED_AFTER`] timer.
+    /// When the current series of failovers began. If it lasts for [`FORGET_REVOKED_AFTER`], the
+    /// client clears its revocation list. Reset by a successful response or a list update.
     first_failover_at: Mutex<Option<Instant>>,
 }
 

@@ -162,8 +162,8 @@ impl Interval {
 impl ReleaseTraffic {
     /// Adds the requests scraped from an instance.
     pub(crate) fn add_served(&mut self, instance: &InstanceId, requests: &Table) {
-        // An exporter's "3xx" label covers both redirects and 304 responses, which are successes.
-        // The two can't be separated, so count every "3xx" response as a 304.
+        // A 304 counts as a success, but a redirect doesn't. An exporter's "3xx" label combines the
+        // two, so treat every "3xx" response as a 304.
         let mut requests = requests.clone();
         requests.retain(|_, row| {
             if row.status == Status::REDIRECT {

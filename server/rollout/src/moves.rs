@@ -384,9 +384,9 @@ fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWi
         Action::RollBack | Action::TryRollBack => Clause::RollbackBlocked,
     };
 
-    // Choose a fallback in case traffic can't shift back. Service-wide outages often resolve on
-    // their own, so a rollout below 100% waits before it's held.
-    let fallback_action =
+    // If shifting traffic back is unsafe, hold the rollout. During a service-wide outage, a rollout
+    // below 100% waits first, because such outages often resolve on their own.
+    let action_if_unsafe =
         if reason.cause == Cause::ServiceWorse && !inputs.rollout.has_all_traffic() {
             Action::Wait(WAIT_MAX)
         } else {
@@ -403,13 +403,13 @@ fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWi
         && inputs.rollout.state != State::Paused;
 
     let reject =
-        |fallback, reason: Reason, clauses| (fallback, reason.and(to_blocked_clause(clauses)));
+        |substitute, reason: Reason, clauses| (substitute, reason.and(to_blocked_clause(clauses)));
 
     if let Some(control) = inputs.worse_control() {
-        return reject(fallback_action, reason, control.clauses);
+        return reject(action_if_unsafe, reason, control.clauses);
     }
     if checkpoint.is_rollback_unsafe && (action == Action::StepBack || needs_trial) {
-        return reject(fallback_action, reason, vec![Clause::ControlWasWorse]);
+        return reject(action_if_unsafe, reason, vec![Clause::ControlWasWorse]);
     }
     if plan.report_only {
         return reject(Action::Hold, reason, vec![Clause::ReportOnly]);

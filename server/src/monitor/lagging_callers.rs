@@ -26,7 +26,8 @@ pub(crate) struct RevisionAge {
     pub(crate) age: Duration,
 }
 
-/// Returns the lagging callers, furthest behind first.
+/// Returns the lagging callers, with named callers before anonymous ones. Each of the two is sorted
+/// by lag, longest first.
 pub(crate) fn list<'a>(acks: &'a Acks, changes: &[RevisionAge]) -> Vec<CallerLag<'a>> {
     let laggards = acks.laggards.iter();
     let mut lagging: Vec<CallerLag<'_>> = laggards

@@ -1,6 +1,7 @@
 //! The services that a client watches, and their latest views.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use crate::error::Error;
@@ -13,6 +14,12 @@ pub const SUBSCRIPTIONS_MAX: usize = 1_024;
 
 /// The maximum length of a service name, in bytes.
 const NAME_BYTES_MAX: usize = 63;
+
+/// The watch protocol's value for an unknown cluster ID.
+const NO_CLUSTER: u64 = 0;
+
+/// The watch protocol's value for an unknown revision. It's lower than any real revision.
+const NO_REVISION: u64 = 0;
 
 /// What the client currently knows about a service.
 #[derive(Debug, Clone, Default)]
@@ -31,7 +38,8 @@ pub enum ViewState {
     Present {
         /// The view, as received.
         view: ReceivedView,
-        /// The encoded view's checksum, or 0 once a delta has been applied.
+        /// The encoded view's checksum, which is sent to the registry when resubscribing. Applying
+        /// a delta resets it to 0, the watch protocol's value for an unknown checksum.
         checksum: u64,
         /// Where the view came from.
         source: Source,
@@ -61,8 +69,8 @@ pub struct Subscriptions {
     services: BTreeMap<Arc<str>, WatchedService>,
     /// Unreported load for services that are no longer watched.
     unreported_loads: BTreeMap<Arc<str>, Arc<Loads>>,
-    /// The ID of the cluster in use, or 0 if not yet known.
-    cluster: u64,
+    /// The ID of the cluster in use, once a replica has sent it.
+    cluster: Option<NonZeroU64>,
     last_subscriber: u64,
 }
 
@@ -74,12 +82,12 @@ pub struct WatchedService {
     pub(super) first_subscriber: SubscriberId,
     pub(super) state: ViewState,
     loads: Arc<Loads>,
-    /// The service's balancers, and the latest registry view that each has applied.
-    subscribers: BTreeMap<SubscriberId, AppliedView>,
+    /// The service's balancers, and the latest registry view that each has applied, if any.
+    subscribers: BTreeMap<SubscriberId, Option<AppliedView>>,
 }
 
-/// Identifies the view that a balancer uses. Both fields are 0 before its first view.
-#[derive(Debug, Default)]
+/// Identifies the view that a balancer uses.
+#[derive(Debug)]
 struct AppliedView {
     cluster: u64,
     revision: u64,
@@ -95,16 +103,21 @@ impl ViewState {
     /// Returns the revision, or 0 if the state is unknown.
     pub fn revision(&self) -> u64 {
         match self {
-            Self::Unknown => 0,
+            Self::Unknown => NO_REVISION,
             Self::Absent { revision, .. } => *revision,
             Self::Present { view, .. } => view.revision(),
         }
     }
 
     /// Returns where the state came from.
+    ///
+    /// [`Self::Unknown`] has no source yet, and returns [`Source::Registry`] with a cluster ID of 0
+    /// as a placeholder.
     pub fn source(&self) -> Source {
         match self {
-            Self::Unknown => Source::Registry { cluster: 0 },
+            Self::Unknown => Source::Registry {
+                cluster: NO_CLUSTER,
+            },
             Self::Absent { cluster, .. } => Source::Registry { cluster: *cluster },
             Self::Present { source, .. } => *source,
         }
@@ -132,7 +145,7 @@ impl Source {
     pub fn cluster(self) -> u64 {
         match self {
             Self::Registry { cluster } | Self::Disk { cluster } => cluster,
-            Self::Static => 0,
+            Self::Static => NO_CLUSTER,
         }
     }
 }
@@ -193,9 +206,7 @@ impl Subscriptions {
                 .unwrap_or_else(|| Arc::new(Loads::new(&name)));
             WatchedService::new(name, subscriber, loads)
         });
-        watched
-            .subscribers
-            .insert(subscriber, AppliedView::default());
+        watched.subscribers.insert(subscriber, None);
         Ok(subscriber)
     }
 
@@ -238,7 +249,7 @@ impl Subscriptions {
             && let Some(watched) = self.services.get_mut(service)
             && let Some(applied) = watched.subscribers.get_mut(&subscriber)
         {
-            *applied = AppliedView { cluster, revision };
+            *applied = Some(AppliedView { cluster, revision });
         }
     }
 
@@ -276,15 +287,18 @@ impl Subscriptions {
     ///
     /// Until the first `Welcome` message, the ID is taken from a cached view.
     pub(super) fn cluster(&self) -> u64 {
-        let sources = self
-            .services()
-            .map(|watched| watched.state.source().cluster());
-        let mut clusters = std::iter::once(self.cluster).chain(sources);
-        clusters.find(|cluster| *cluster != 0).unwrap_or(0)
+        if let Some(cluster) = self.cluster {
+            return cluster.get();
+        }
+
+        self.services()
+            .map(|watched| watched.state.source().cluster())
+            .find(|cluster| *cluster != NO_CLUSTER)
+            .unwrap_or(NO_CLUSTER)
     }
 
     pub(super) fn set_cluster(&mut self, cluster: u64) {
-        self.cluster = cluster;
+        self.cluster = NonZeroU64::new(cluster);
     }
 }
 
@@ -314,13 +328,10 @@ impl WatchedService {
     /// Returns the oldest revision in use by any balancer, or 0 if some balancer hasn't applied a
     /// view from `cluster` yet.
     pub(super) fn applied_revision(&self, cluster: u64) -> u64 {
-        let applied = self.subscribers.values().map(|view| {
-            if view.cluster == cluster {
-                view.revision
-            } else {
-                0
-            }
+        let revisions = self.subscribers.values().map(|applied| match applied {
+            Some(view) if view.cluster == cluster => view.revision,
+            _ => NO_REVISION,
         });
-        applied.min().unwrap_or(0)
+        revisions.min().unwrap_or(NO_REVISION)
     }
 }

@@ -37,6 +37,35 @@ const RECOVERY_WINDOW: Duration = Duration::from_secs(600);
 /// The cluster ID of a route that was guessed or restored from a snapshot.
 const NO_CLUSTER: u64 = 0;
 
+/// How a reported route originated, which determines its precedence when reports conflict.
+#[derive(Clone, Copy, Debug)]
+enum Provenance {
+    /// Created by [`KnownRoute::guess`] for a process that started at `since`.
+    Guessed { since: Timestamp },
+    /// The initial route of a service that first registered at `since`.
+    Initial { since: Timestamp },
+    /// Deliberately changed after the first registration.
+    Changed,
+}
+
+impl Provenance {
+    /// Derives the provenance from the fields of a report or a [`ChangeKind::Recovered`] entry.
+    fn new(cluster: u64, first_registration_at: Option<Timestamp>) -> Self {
+        match first_registration_at {
+            Some(since) if cluster == NO_CLUSTER => Self::Guessed { since },
+            Some(since) => Self::Initial { since },
+            None => Self::Changed,
+        }
+    }
+
+    fn guessed_since(self) -> Option<Timestamp> {
+        match self {
+            Self::Guessed { since } => Some(since),
+            Self::Initial { .. } | Self::Changed => None,
+        }
+    }
+}
+
 /// Returns whether to adopt a route that was reported at `time`.
 ///
 /// The report is adopted if the service has no route. It also replaces an initial route that is
@@ -49,16 +78,16 @@ pub(crate) fn should_recover(service: &Service, time: Timestamp, report: &KnownR
 
     // Use the absolute difference, because clock skew between replicas can make a report appear
     // older than the first change.
-    if only_change.is_some_and(|first| time.abs_diff(first.at) > RECOVERY_WINDOW) {
+    if only_change.is_some_and(|change| time.abs_diff(change.at) > RECOVERY_WINDOW) {
         return false;
     }
     // Never replace a route that an operator confirmed or that was restored from a snapshot.
-    if service.is_confirmed || service.known_route.is_some() {
+    if service.is_confirmed || service.has_restored_route() {
         return false;
     }
 
     let replaces = match only_change {
-        Some(first) => replaces_first_route(report, first),
+        Some(change) => replaces_first_route(report, change),
         None => service.history.is_empty(),
     };
     replaces && can_have_groups(service, &report.route())
@@ -66,22 +95,30 @@ pub(crate) fn should_recover(service: &Service, time: Timestamp, report: &KnownR
 
 /// Returns whether a reported route takes precedence over the route set by `first`.
 fn replaces_first_route(report: &KnownRoute, first: &RouteChange) -> bool {
+    use Provenance::{Changed, Guessed, Initial};
+
     match first.kind {
         ChangeKind::Created => report.received_at <= first.at,
         ChangeKind::Recovered {
             cluster,
             revision,
             first_registration_at,
-        } => match (first_registration_at, report.first_registration_at) {
-            // Both are initial routes, so the earlier registration wins.
-            (Some(current), Some(reported)) => {
-                reported < current || (reported == current && report.is_guess())
+        } => match (
+            Provenance::new(cluster, first_registration_at),
+            report.provenance(),
+        ) {
+            // The earlier route wins. A reported guess also wins a tie.
+            (Guessed { since } | Initial { since }, Guessed { since: reported }) => {
+                reported <= since
             }
-            // A deliberately changed route beats an initial route.
-            (Some(_), None) => true,
-            (None, Some(_)) => false,
+            (Guessed { since } | Initial { since }, Initial { since: reported }) => {
+                reported < since
+            }
+            // A deliberately changed route beats a guessed or initial route.
+            (Guessed { .. } | Initial { .. }, Changed) => true,
+            (Changed, Guessed { .. } | Initial { .. }) => false,
             // The newer route wins, but revisions can be compared only within one cluster.
-            (None, None) => cluster == report.cluster && revision < report.revision,
+            (Changed, Changed) => cluster == report.cluster && revision < report.revision,
         },
         _ => false,
     }
@@ -111,7 +148,7 @@ fn can_have_groups(service: &Service, route: &Route) -> bool {
 /// to a dark group.
 pub(crate) fn recover(
     service: &mut Service,
-    at: Revision,
+    revision: Revision,
     time: Timestamp,
     report: &KnownRoute,
     reporter: &Identity,
@@ -124,8 +161,8 @@ pub(crate) fn recover(
 
     // The recovery window starts at the first history entry. Keep the earlier timestamp so that
     // each report doesn't extend the window.
-    if let Some(first) = service.history.back() {
-        change.at = change.at.min(first.at);
+    if let Some(replaced) = service.history.back() {
+        change.at = change.at.min(replaced.at);
     }
 
     clear_route(service);
@@ -133,7 +170,7 @@ pub(crate) fn recover(
     let route = Arc::new(report.route());
     for name in route.groups() {
         let group = service.groups.entry(name.clone());
-        group.or_insert_with_key(|name| Group::new(name.clone(), at));
+        group.or_insert_with_key(|name| Group::new(name.clone(), revision));
     }
 
     let kind = ChangeKind::Recovered {
@@ -146,7 +183,7 @@ pub(crate) fn recover(
         kind,
         restored: None,
     };
-    let recovery = service.set_route(at, new, &change);
+    let recovery = service.set_route(revision, new, &change);
 
     service.baseline = report.baseline;
     for (name, number) in report.release_order.iter().zip(1..) {
@@ -215,13 +252,18 @@ impl KnownRoute {
         }
     }
 
-    /// Returns whether this route was created by [`Self::guess`].
-    fn is_guess(&self) -> bool {
-        self.cluster == NO_CLUSTER && self.first_registration_at.is_some()
+    fn provenance(&self) -> Provenance {
+        Provenance::new(self.cluster, self.first_registration_at)
     }
 }
 
 impl Service {
+    /// Returns whether the route was restored from a snapshot, and reports are still being
+    /// recorded for it. See [`Self::expect_reports`].
+    fn has_restored_route(&self) -> bool {
+        self.known_route.is_some()
+    }
+
     /// Returns the current route if both it and `report` are guesses, they disagree, and the
     /// current route wins because its process started no later.
     ///
@@ -230,11 +272,10 @@ impl Service {
     /// created after the route.
     pub(crate) fn older_guess(&self, report: &KnownRoute) -> Option<KnownRoute> {
         let since = self.guessed_since()?;
+        let reported_since = report.provenance().guessed_since()?;
         let weights = &self.route()?.weights;
 
-        let wins = report.is_guess()
-            && *weights != report.weights
-            && Some(since) <= report.first_registration_at;
+        let wins = *weights != report.weights && since <= reported_since;
         if !wins {
             return None;
         }
@@ -248,10 +289,10 @@ impl Service {
     fn guessed_since(&self) -> Option<Timestamp> {
         match self.history.back()?.kind {
             ChangeKind::Recovered {
-                cluster: NO_CLUSTER,
+                cluster,
                 first_registration_at,
                 ..
-            } => first_registration_at,
+            } => Provenance::new(cluster, first_registration_at).guessed_since(),
             _ => None,
         }
     }
@@ -263,13 +304,13 @@ impl Service {
         if self.is_confirmed {
             return false;
         }
-        let Some(first) = self.history.back() else {
+        let Some(newest) = self.history.back() else {
             return false;
         };
 
-        let appeared_with_route = |group: &Group| match first.kind {
-            ChangeKind::Created => group.created == first.revision,
-            _ => self.guessed_since().is_some() && group.created <= first.revision,
+        let appeared_with_route = |group: &Group| match newest.kind {
+            ChangeKind::Created => group.created == newest.revision,
+            _ => self.guessed_since().is_some() && group.created <= newest.revision,
         };
         self.groups()
             .any(|group| !group.had_weight && !group.retiring && appeared_with_route(group))

@@ -61,8 +61,10 @@ pub(in crate::monitor) fn add(
         .collect();
 }
 
-/// Returns the callers that don't use the client crate. Those that rejected an update come first,
-/// followed by the furthest behind.
+/// Returns the callers that don't use the client crate.
+///
+/// Named callers come before anonymous ones. Within each, those that rejected an update come first,
+/// and ties go to the furthest behind.
 pub(super) fn third_party_callers<'a>(
     service: &ServiceName,
     cluster: &'a ClusterAcks,

@@ -129,9 +129,8 @@ impl Plan {
         plan.steps.retain(|step| *step < share);
         plan.steps.push(share);
 
-        // Shorten the step time for a short bake, so that it collects enough data to fill an
-        // analysis window. Canary analysis collects data in intervals that are never longer than
-        // the step time, so a shorter step time fits more of them into the bake.
+        // Canary analysis needs `BAKE_INTERVALS_MIN` intervals of data, and the step time caps an
+        // interval's length. For a short bake, lower that cap so that more intervals fit.
         if plan.bake_seconds < plan.step_seconds {
             plan.step_seconds = (plan.bake_seconds / BAKE_INTERVALS_MIN).max(1);
         }

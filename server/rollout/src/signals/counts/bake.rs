@@ -111,15 +111,15 @@ impl Bake {
             return None;
         }
 
-        // With no requests, `allowed_rate` is meaningless, so assume the smallest margin.
-        let margin = if all.requests > 0.0 {
+        // With no requests, `allowed_rate` is meaningless, so use the lowest rate a bake allows.
+        let rate_to_prove = if all.requests > 0.0 {
             allowed_rate
         } else {
             MARGIN_MIN
         };
         let requests = step.canary.all.requests;
         // By the rule of three, this many requests are needed even if none fail.
-        let needed = 3.0 / margin.max(MARGIN_MIN);
+        let needed = 3.0 / rate_to_prove.max(MARGIN_MIN);
         let rates =
             Sides::new(step.canary.all, step.control).map(|side| side.mean().unwrap_or(0.0));
 

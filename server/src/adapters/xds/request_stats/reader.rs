@@ -1,6 +1,7 @@
 //! Converts Envoy's OTLP metric exports into load reports.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,17 +32,29 @@ const DOWNSTREAM_RESET_FLAGS: &[&str] = &["DC", "DR", "DPE", "SI"];
 /// Number of `|`-separated fields in a series tag.
 const TAG_FIELDS: usize = 8;
 
+/// Precedes the wait time of a request that was fully sent upstream. Envoy omits the `0` until
+/// then.
+const FULLY_SENT_PREFIX: &str = "0+";
+
+/// The `GRPC` field when a gRPC request gets a non-gRPC response: Envoy's synthesized UNKNOWN (2),
+/// with no leading `=` and no status from the instance. See [`parse_grpc_status`] for the format.
+const NON_GRPC_RESPONSE: &str = "2=";
+
 /// A parsed series tag. See [`super::config`] for the format.
 struct Key<'a> {
     method: &'a str,
-    set: Option<u8>,
-    sub_zone: &'a str,
-    /// A metric-specific value, such as a request's wait time or source host.
-    extra: &'a str,
+    /// The set that the request's bucket belongs to, if reported.
+    bucket_set: Option<u8>,
+    /// The Envoy sub-zone that identifies the instance, if any. [`names::instance`] decodes it.
+    instance: &'a str,
+    extra: Extra<'a>,
     status: Status,
     group: &'a str,
     cluster: &'a str,
 }
+
+/// A tag's `EXTRA` field. Its meaning depends on the metric, so each meaning has an accessor.
+struct Extra<'a>(&'a str);
 
 /// Converts an export to a report, ignoring unrecognized series. `now` is the time since the
 /// replica started.
@@ -117,7 +130,7 @@ fn status_to_record(
     target: &Target,
 ) -> Option<Status> {
     let service = target.service();
-    match (metric, key.wait()) {
+    match (metric, key.extra.wait()) {
         ("trimtab.waiting", wait) => {
             let wait = wait?;
             hang_limits
@@ -159,9 +172,9 @@ fn record_histogram(report: &mut Report, key: &Key<'_>, target: &Target, timings
         );
     }
 
-    // `extra` holds the route name. Skip named routes here, because they run the Lua filter and
-    // their requests are recorded from the per-method series.
-    if key.extra.is_empty() {
+    // Skip named routes, because they run the Lua filter and their requests are recorded from the
+    // per-method series.
+    if key.extra.route_name().is_empty() {
         let sums = Sums {
             requests,
             micros: timings.latency_total.as_micros() as u64,
@@ -178,17 +191,17 @@ fn record_counter(report: &mut Report, metric: &str, key: &Key<'_>, target: &Tar
     match metric {
         "trimtab.open" => return report.add_in_flight(target, value),
         "trimtab.instance_requests" if status != Status::NO_INSTANCE => {
-            return report.add_to_instance(target, key.sub_zone, load_with_status(status, value));
+            return report.add_to_instance(target, key.instance, load_with_status(status, value));
         }
         "trimtab.instance_micros" if status.outcome() == Outcome::Success => {
-            return report.add_instance_latency(target, key.sub_zone, Duration::from_micros(value));
+            return report.add_instance_latency(target, key.instance, Duration::from_micros(value));
         }
         "trimtab.origin_successes" | "trimtab.origin_micros" | "trimtab.origin_others" => {
             return record_origin(report, metric, key, target, value);
         }
         "trimtab.samples" => return report.add_samples(target, key.sample_key(), value),
         "trimtab.cancelled" | "trimtab.waiting" => {
-            report.add_requests(target, key.sub_zone, ambiguous_load(status, value));
+            report.add_requests(target, key.instance, ambiguous_load(status, value));
             sums.requests = value;
         }
         "trimtab.method_requests" => sums.requests = value,
@@ -207,7 +220,7 @@ fn record_counter(report: &mut Report, metric: &str, key: &Key<'_>, target: &Tar
 /// in both. To avoid double counting, successes are taken only from the sampled logger, and other
 /// statuses only from the unsampled logger.
 fn record_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
-    let Ok(host) = key.extra.parse() else {
+    let Some(host) = key.extra.source_host() else {
         return;
     };
 
@@ -277,12 +290,12 @@ impl Key<'_> {
     fn parse(tags: &[KeyValue]) -> Option<Key<'_>> {
         tags.iter().flat_map(|tag| &tag.value).find_map(|tag| {
             let mut fields = tag.string_value.splitn(TAG_FIELDS, '|');
-            let (method, set) = fields.next()?.split_once('#').unwrap_or_default();
+            let (method, bucket_set) = fields.next()?.split_once('#').unwrap_or_default();
             Some(Key {
                 method,
-                set: set.parse().ok().filter(|set| *set < BUCKET_SETS),
-                sub_zone: fields.next()?,
-                extra: fields.next()?,
+                bucket_set: bucket_set.parse().ok().filter(|set| *set < BUCKET_SETS),
+                instance: fields.next()?,
+                extra: Extra(fields.next()?),
                 status: classify(
                     fields.next()?.parse().unwrap_or(0),
                     fields.next()?,
@@ -294,21 +307,15 @@ impl Key<'_> {
         })
     }
 
-    /// Returns how long the request waited for a response, or `None` if it wasn't fully sent.
-    fn wait(&self) -> Option<Duration> {
-        let millis = self.extra.strip_prefix("0+")?.parse().ok()?;
-        Some(Duration::from_millis(millis))
-    }
-
     /// Parses the output of `compare` in `response_features.lua`.
     fn sample_key(&self) -> SampleKey {
-        let mut parts = self.extra.split(',');
+        let mut parts = self.extra.sample_parts();
         let body = parts.next();
         SampleKey {
             method: self.method.to_owned(),
             status: self.status,
-            set: self.set,
-            instance: names::instance(self.sub_zone),
+            set: self.bucket_set,
+            instance: names::instance(self.instance),
             has_fields: body == Some("fields"),
             is_compressed: body == Some("compressed"),
             missing_features: parts.map(str::to_owned).collect(),
@@ -318,9 +325,33 @@ impl Key<'_> {
     fn row(&self, sums: Sums) -> Row {
         Row {
             status: self.status,
-            set: self.set,
+            set: self.bucket_set,
             sums,
         }
+    }
+}
+
+impl Extra<'_> {
+    /// For the latency histogram, returns the route's name, which is empty for an unnamed route.
+    fn route_name(&self) -> &str {
+        self.0
+    }
+
+    /// For `trimtab.waiting` and `trimtab.cancelled`, returns how long the request waited for a
+    /// response, or `None` if it wasn't fully sent.
+    fn wait(&self) -> Option<Duration> {
+        let millis = self.0.strip_prefix(FULLY_SENT_PREFIX)?.parse().ok()?;
+        Some(Duration::from_millis(millis))
+    }
+
+    /// For `trimtab.origin_*`, returns the address that the request came from.
+    fn source_host(&self) -> Option<IpAddr> {
+        self.0.parse().ok()
+    }
+
+    /// For `trimtab.samples`, returns the kind of body, followed by the missing response features.
+    fn sample_parts(&self) -> impl Iterator<Item = &str> {
+        self.0.split(',')
     }
 }
 
@@ -330,8 +361,7 @@ impl Key<'_> {
 fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
     let has_any_flag =
         |wanted: &[&str]| flags != "-" && flags.split(',').any(|flag| wanted.contains(&flag));
-    let (number, _sent) = grpc_field.rsplit_once('=').unwrap_or_default();
-    let grpc = number.trim_start_matches('=').parse().ok();
+    let grpc = parse_grpc_status(grpc_field);
     let status = match grpc {
         Some(grpc) if code == 200 => Status::grpc(grpc),
         _ => Status::http(code),
@@ -350,7 +380,16 @@ fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
         _ if is_unfinished && has_any_flag(DOWNSTREAM_RESET_FLAGS) => Status::STREAM_CLOSED,
         // A gRPC request got a non-gRPC response. Anyone can cause this by sending gRPC to a web
         // page, so don't blame the instance.
-        _ if code == 200 && grpc_field == "2=" => Status::CLIENT_ERROR,
+        _ if code == 200 && grpc_field == NON_GRPC_RESPONSE => Status::CLIENT_ERROR,
         _ => status,
     }
+}
+
+/// Extracts the status number from a tag's `GRPC` field, which has the form `[=]NUMBER=[DIGIT]`.
+///
+/// The leading `=` means that the Lua filter saw a gRPC response. `DIGIT` is the first digit of the
+/// status that the instance sent, and is absent if Envoy synthesized `NUMBER`.
+fn parse_grpc_status(field: &str) -> Option<u16> {
+    let (number, _digit) = field.rsplit_once('=')?;
+    number.trim_start_matches('=').parse().ok()
 }
