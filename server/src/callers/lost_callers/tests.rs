@@ -94,8 +94,8 @@ fn client_crate_callers_get_eight_seconds_regardless_of_count() {
 fn xds_callers_of_a_stopped_replica_get_150_seconds() {
     let lost = after(PollResult::Stopped);
     assert_eq!(complete_at(&lost, 10, counts(3, 2)), Some(160));
-    let reason_to_wait = "replica 2 has stopped or restarted; its callers may use an older route for up to 132s \
-         more. Not yet reconnected: 1 × \"shop (gRPC Go 1.80)\"";
+    let reason_to_wait = "replica 2 has stopped or restarted; its callers may use an older route for up to another \
+         132s. Not yet reconnected: 1 × \"shop (gRPC Go 1.80)\"";
     assert_eq!(
         acks(&lost, 28, counts(3, 2)).reasons_to_wait,
         [reason_to_wait]
