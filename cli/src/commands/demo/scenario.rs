@@ -141,15 +141,15 @@ impl Scenario<'_> {
             }))
         })
         .await?;
-        self.screen.log(&format!("Alarm: {}", alarm.message));
+
+        let affected = alarm.affected.join(" and ");
+        self.screen
+            .log(&format!("Alarm: {}, affecting {affected}.", alarm.message));
         if let Some(action) = &alarm.action {
             if !alarm.advice.is_empty() {
                 self.screen.log(&format!("{}:", alarm.advice));
             }
             self.screen.log(&action.command);
-        }
-        for detail in &alarm.details {
-            self.screen.log(&format!("{detail}."));
         }
         sleep(self.pause).await;
 
