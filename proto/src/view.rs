@@ -211,13 +211,16 @@ mod tests {
     fn rejects_metadata_for_missing_instance() {
         assert!(decode_shared(2, vec![0]).is_ok());
         let error = decode_shared(2, vec![1]).unwrap_err();
-        assert!(error.to_string().contains("missing instance 1"), "{error}");
+        assert!(
+            matches!(error.reason, Defect::MissingInstance { index: 1 }),
+            "{error}"
+        );
     }
 
     #[test]
     fn rejects_excessive_metadata_expansion() {
         assert!(decode_shared(1 << 20, vec![0; 63]).is_ok());
         let error = decode_shared(1 << 20, vec![0; 64]).unwrap_err();
-        assert!(error.to_string().contains("more than"), "{error}");
+        assert!(matches!(error.reason, Defect::MetadataTooLarge), "{error}");
     }
 }

@@ -242,10 +242,11 @@ async fn stalled_audit_log_raises_an_alarm_without_blocking_changes() {
     cluster.register(1, "catalog", "v1", "a").await;
     let alarms = async || {
         let status = cluster.operator().cluster_status().await;
-        trimtab_tests::alarms::text(&status.expect("a status").alarms)
+        Vec::from_iter(status.expect("a status").alarms.iter().map(Alarm::kind))
     };
-    eventually("an alarm", alarms, |text| text.contains("audit log")).await;
+    let failing = AlarmKind::AuditLogFailing;
+    eventually("an alarm", alarms, |kinds| kinds.contains(&failing)).await;
     cluster.register(1, "catalog", "v1", "b").await;
     pipe.read_exact(&mut [0; 8_192]).expect("read");
-    eventually("no alarm", alarms, |text| !text.contains("audit log")).await;
+    eventually("no alarm", alarms, |kinds| !kinds.contains(&failing)).await;
 }

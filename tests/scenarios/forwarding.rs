@@ -4,6 +4,7 @@ use futures_util::future::{join, join_all};
 use tokio::net::TcpListener;
 use tonic::Code;
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
+use trimtab_client::{Error, Reason};
 use trimtab_proto::v1::{
     InstanceStatus, LeaseRef, ResolveRequest, SetStatusRequest, View, resolve_response,
 };
@@ -203,10 +204,10 @@ async fn quorum_loss_rejects_writes_but_serves_reads() {
         .shift(&[switch], &ChangeOptions::default())
         .await
         .expect_err("no quorum");
-    assert!(
-        rejected.to_string().contains("unavailable") && rejected.to_string().contains("quorum"),
-        "{rejected}"
-    );
+    let Error::Unavailable { errors, .. } = &rejected else {
+        panic!("{rejected}");
+    };
+    assert_eq!(errors.0[0].reason, Some(Reason::NoQuorum), "{rejected}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -523,7 +523,7 @@ async fn delayed_removal_is_rejected_after_a_newer_membership_change() {
     let mut client = ClusterClient::new(cluster.channel(1));
     let result = client.remove_replica(delayed.clone()).await;
     let status = result.expect_err("the removal is older than the member");
-    assert!(status.message().contains("superseded"), "{status}");
+    assert_eq!(status.code(), Code::Aborted, "{status}");
 
     let removed = cluster.operator_for(1).remove_replica(2, false).await;
     assert!(removed.expect("a new request succeeds").changed);
@@ -550,7 +550,7 @@ async fn delayed_promotion_is_rejected_after_a_removal() {
     let mut client = ClusterClient::new(cluster.channel(1));
     let result = client.promote_replica(delayed).await;
     let status = result.expect_err("the promotion predates the removal");
-    assert!(status.message().contains("superseded"), "{status}");
+    assert_eq!(status.code(), Code::Aborted, "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -580,7 +580,7 @@ async fn delayed_addition_is_rejected_after_a_removal() {
             let result = client.add_replica(delayed.clone()).await;
             result.expect_err("the addition predates the removal")
         },
-        |status| status.message().contains("superseded"),
+        |status| status.code() == Code::Aborted,
     )
     .await;
 

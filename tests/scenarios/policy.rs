@@ -154,8 +154,10 @@ async fn rollback_restores_the_policy_after_a_restart() {
 async fn invalid_policy_is_rejected() {
     let cluster = catalog().await;
     let rejected = shift(&cluster, ShiftTarget::Keep, None).await;
-    let message = rejected.expect_err("the shift has no change").to_string();
-    assert!(message.contains("target must be weights"), "{message}");
+    let Err(Error::Invalid(rejection)) = rejected else {
+        panic!("{rejected:?}");
+    };
+    assert_eq!(rejection.details.field.as_deref(), Some("target"));
     let too_much = Policy {
         subset_size: NonZeroU32::new(10_001),
         ..Policy::default()

@@ -195,7 +195,7 @@ async fn clients_follow_a_cluster_restored_from_the_surviving_replica() {
     let rejected = rejected.expect_err("no quorum");
     assert!(matches!(rejected, Error::Unavailable { .. }), "{rejected}");
     let rejected = survivor.save_snapshot(false).await.expect_err("no quorum");
-    assert!(rejected.to_string().contains("SaveSnapshot"), "{rejected}");
+    assert!(matches!(rejected, Error::Unavailable { .. }), "{rejected}");
 
     // A live snapshot only covers applied entries, while the data directory has the whole log.
     let stale = save(&survivor, true, &files.path().join("stale")).await;

@@ -3,10 +3,10 @@
 #![allow(clippy::expect_used, reason = "a panic is a failed test")]
 
 use rcgen::{CertificateParams, KeyPair, SanType, date_time_ymd};
-use trimtab_tls::Certificate;
+use trimtab_tls::certificate::{Certificate, CertificateError};
 
 /// Generates a certificate with these SANs and parses its identity.
-fn identity(uris: &[&str], dns_names: &[&str]) -> Result<String, String> {
+fn identity(uris: &[&str], dns_names: &[&str]) -> Result<String, CertificateError> {
     let uris = uris
         .iter()
         .map(|uri| SanType::URI((*uri).try_into().expect("ASCII")));
@@ -18,9 +18,7 @@ fn identity(uris: &[&str], dns_names: &[&str]) -> Result<String, String> {
     let key = KeyPair::generate().expect("a key");
     let certificate = parameters.self_signed(&key).expect("a certificate");
     let parsed = Certificate::parse(certificate.der());
-    parsed
-        .map(|certificate| certificate.identity.to_string())
-        .map_err(|error| error.to_string())
+    parsed.map(|certificate| certificate.identity.to_string())
 }
 
 #[test]
@@ -28,11 +26,7 @@ fn uri_takes_precedence_over_dns_names() {
     let cart = "spiffe://corp/ns/shop/sa/cart";
     assert_eq!(identity(&[cart], &["cart.corp"]).as_deref(), Ok(cart));
     let several = identity(&[cart, "spiffe://corp/other"], &[]);
-    assert!(
-        several
-            .expect_err("ambiguous")
-            .contains("more than one URI")
-    );
+    assert_eq!(several, Err(CertificateError::MultipleUris));
 }
 
 #[test]
@@ -53,7 +47,7 @@ fn uri_cannot_look_like_a_dns_name() {
         "spiffe://corp/x\u{1b}[2J",
     ] {
         let rejected = identity(&[uri], &["cart.corp"]).expect_err(uri);
-        assert!(rejected.contains("the certificate's URI"), "{rejected}");
+        assert_eq!(rejected, CertificateError::InvalidUri, "{uri}");
     }
 }
 

@@ -88,10 +88,7 @@ fn rolled_back_release_is_never_used_as_fallback_or_recommended() {
     registry.json(&["rollback", "catalog"]);
     assert_eq!(old.terminate(), Some(0));
     let alarms = alarms(&registry);
-    assert!(
-        alarms.contains("all requests to catalog are failing"),
-        "{alarms}"
-    );
+    assert!(alarms.contains(r#""kind":"service_down""#), "{alarms}");
     assert!(!alarms.contains("trimtab switch"), "{alarms}");
     registry
         .run(&["reroute", "--output=json"])
@@ -106,7 +103,7 @@ fn policy_can_forbid_the_fallback_to_a_standby_group() {
     assert_eq!(new.terminate(), Some(0));
     assert!(alarms(&registry).contains("all catalog traffic is going to v1"));
     registry.json(&["policy", "catalog", "--fallback", "none"]);
-    assert!(alarms(&registry).contains("all requests to catalog are failing"));
+    assert!(alarms(&registry).contains(r#""kind":"service_down""#));
 }
 
 #[test]

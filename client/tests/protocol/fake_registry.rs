@@ -76,7 +76,7 @@ async fn invalid_weights_are_rejected() {
     let error = registry
         .publish(catalog(&[("v1", 9_000)], &[]))
         .unwrap_err();
-    assert!(error.to_string().contains("sum to 9000"), "{error}");
+    assert!(matches!(error, Error::Invalid(_)), "{error}");
     let error = registry.change("catalog", |service| service.set_policy(Policy::default()));
     assert!(matches!(error, Err(Error::NotFound(_))), "{error:?}");
     registry.publish(catalog(&[("v1", 10_000)], &[])).unwrap();

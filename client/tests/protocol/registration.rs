@@ -90,10 +90,7 @@ async fn rejected_registration_is_not_retried_and_deregistration_frees_the_id() 
     let (registry, client) = start().await;
     registry.reject_registrations(Some("group v1 is being torn down"));
     let rejected = instance(&client, "a").start().await;
-    assert!(
-        matches!(&rejected, Err(Error::Rejected(reason)) if reason.message.contains("torn down")),
-        "{rejected:?}"
-    );
+    assert!(matches!(rejected, Err(Error::Rejected(_))), "{rejected:?}");
     registry.reject_registrations(None);
     let first = instance(&client, "a").start().await.unwrap();
     let second = instance(&client, "a").start().await;

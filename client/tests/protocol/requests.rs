@@ -16,6 +16,7 @@ use wire::GroupState::{Active, Standby};
 use wire::InstanceStatus::{Draining, Ready};
 
 use crate::registry::{Registry, ready, view, wire_instance};
+use crate::watching::client_error;
 
 /// Sends requests sequentially and returns the number of responses from each group.
 async fn count(catalog: &Catalog, requests: u64) -> BTreeMap<String, u64> {
@@ -93,7 +94,7 @@ async fn interrupted_request_fails_unless_it_is_idempotent() {
     let status = broken.await.unwrap().unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
     assert!(
-        status.message().contains("request to catalog at"),
+        matches!(client_error(&status), Some(Error::Transport { .. })),
         "{status}"
     );
     let response = retried.await.unwrap().unwrap().into_inner();

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant as Time};
 
-use trimtab_client::{Balancer, Client};
+use trimtab_client::{Balancer, Client, Error};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::v1 as wire;
@@ -12,7 +12,7 @@ use wire::GroupState::{Active, Standby};
 use wire::InstanceStatus::Draining;
 
 use crate::registry::{Registry, ready, view, wire_instance};
-use crate::watching::{call, plain};
+use crate::watching::{call, client_error, plain};
 
 #[tokio::test]
 async fn vanished_instances_receive_traffic_until_enough_others_are_connected() {
@@ -83,7 +83,9 @@ async fn eventually_none(balancer: &Balancer) {
     loop {
         let mut catalog = CatalogClient::new(balancer.clone());
         let response = catalog.get_item(GetItemRequest { item_id: 1 }).await;
-        if response.is_err_and(|status| status.message().contains("no instance of catalog")) {
+        if let Err(status) = response
+            && matches!(client_error(&status), Some(Error::NoInstance { .. }))
+        {
             return;
         }
         assert!(

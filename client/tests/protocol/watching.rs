@@ -32,6 +32,11 @@ pub async fn call(balancer: &Balancer) {
         .unwrap();
 }
 
+/// Returns the underlying error if the client generated `status`.
+pub fn client_error(status: &tonic::Status) -> Option<&Error> {
+    std::error::Error::source(status)?.downcast_ref()
+}
+
 #[tokio::test]
 async fn each_view_is_acknowledged_once_it_is_used() {
     let registry = Registry::start();
@@ -194,7 +199,11 @@ async fn removed_service_has_no_instances() {
     let mut catalog = CatalogClient::new(balancer);
     let status = catalog.get_item(GetItemRequest { item_id: 1 }).await;
     let status = status.unwrap_err();
-    assert!(status.message().contains("0 known"), "{status}");
+    let error = client_error(&status);
+    assert!(
+        matches!(error, Some(Error::NoInstance { known: 0, .. })),
+        "{status}"
+    );
 }
 
 #[tokio::test]

@@ -117,15 +117,13 @@ mod tests {
         assert_eq!(new("10.0.0.7", 80).as_deref(), Ok("10.0.0.7:80"));
         assert_eq!(new("::1", 80).as_deref(), Ok("[::1]:80"));
         assert_eq!(new("[::1]", 80).as_deref(), Ok("[::1]:80"));
-        assert!(new("web-1", 0).unwrap_err().to_string().contains("65535"));
+        assert_eq!(new("web-1", 0), Err(AddressError::ZeroPort));
         assert!(new("", 80).is_err());
         assert!(new("a b", 80).is_err());
-        assert!(
-            new("0.0.0.0", 80)
-                .unwrap_err()
-                .to_string()
-                .contains("cannot connect")
-        );
+        assert!(matches!(
+            new("0.0.0.0", 80),
+            Err(AddressError::Unspecified { .. })
+        ));
         let parse = |text| Address::parse(text).map(|address| address.to_string());
         assert_eq!(parse("[::1]:80").as_deref(), Ok("[::1]:80"));
         assert_eq!(parse("web-1.example:80").as_deref(), Ok("web-1.example:80"));

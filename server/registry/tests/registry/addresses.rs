@@ -258,7 +258,7 @@ fn batch_with_duplicate_ids_is_rejected() {
         let specs = ids.map(|id| shared_address_spec(id, 0));
         let rejected = world.rejected(&register_batch("s", &specs));
         assert!(
-            rejected.to_string().contains("must be unique"),
+            matches!(&rejected, Rejection::Invalid(invalid) if invalid.field == "others.id"),
             "{rejected}"
         );
     }

@@ -1,11 +1,12 @@
 //! Tests that scripts, later rollbacks and reported routes don't undo an operator's decision.
 
 use trimtab_registry::outcome::Effect;
-use trimtab_registry::rejection::Rejection;
+use trimtab_registry::rejection::{Rejection, RollbackBlocked};
 use trimtab_registry::revision::Position;
 
 use crate::properties::round_trip;
 use crate::registration::{known, register_with_route};
+use crate::rollback::rollback_blocked;
 use crate::world::*;
 
 fn roll_back(world: &mut World, name: &str) {
@@ -146,10 +147,11 @@ fn rollback_never_returns_to_a_group_that_was_rolled_back() {
     world.shift(switch("v2")).unwrap();
     world.shift(canary("v3", 1_000)).unwrap();
     let v2 = || Undo::Group(Some(group("v2")));
-    let rejection = world.rejected(&rollback("s", v2())).to_string();
+    let (cause, _) = rollback_blocked(world.rejected(&rollback("s", v2())));
     assert!(
-        rejection.contains("v3, which is a newer release"),
-        "{rejection}"
+        matches!(&cause, RollbackBlocked::NewerRelease { group, .. }
+            if group.as_str() == "v3"),
+        "{cause}"
     );
     world.routed(&rollback_all(&["s"], v2(), forced())).unwrap();
     assert_eq!(world.weights("s"), "v3=10000");

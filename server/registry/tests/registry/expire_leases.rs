@@ -4,6 +4,7 @@ use trimtab_registry::command::{Adjustment, ExpireLeases, Expiry};
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{LeaseKey, Status};
 use trimtab_registry::outcome::{ExpiryResult, Outcome};
+use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::Revision;
 
 use crate::world::*;
@@ -154,7 +155,7 @@ fn number_of_leases_in_a_command_is_limited() {
     let too_many = suspect(vec![key; 4_097]);
     let rejection = world.rejected(&too_many);
     assert!(
-        rejection.to_string().contains("at most 4096"),
+        matches!(&rejection, Rejection::Invalid(invalid) if invalid.field == "leases"),
         "{rejection}"
     );
 }

@@ -6,13 +6,14 @@ use proptest::prelude::*;
 use trimtab_registry::command::Command;
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::rebase_revisions::RebaseError;
-use trimtab_registry::rejection::Rejection;
+use trimtab_registry::rejection::{Rejection, RollbackBlocked};
 use trimtab_registry::revision::{Position, Revision};
 use trimtab_registry::state::Registry;
 
 use crate::invariants::views;
 use crate::properties::{round_trip, without_revisions};
 use crate::registration::{known, register_with_route};
+use crate::rollback::rollback_blocked;
 use crate::steps::{populated, steps};
 use crate::world::*;
 
@@ -112,12 +113,10 @@ fn rollback_does_not_restore_a_recreated_group() {
     let lease = world.lease("s", "v1-0");
     world.apply(&deregister(lease)).unwrap();
     world.register("s", "v1", "v1-0");
-    let rejected = world.rollback().unwrap_err();
+    let (cause, _) = rollback_blocked(world.rollback().unwrap_err());
     assert!(
-        rejected
-            .to_string()
-            .contains("since been rolled back or torn down"),
-        "{rejected}"
+        matches!(cause, RollbackBlocked::GroupsGone { .. }),
+        "{cause}"
     );
 }
 

@@ -8,13 +8,14 @@ use trimtab_registry::history::ChangeKind;
 use trimtab_registry::instance::{DeclaredStatus, Instance, Metadata, Status, Ttl};
 use trimtab_registry::limits::{GROUPS_MAX, INSTANCES_MAX, SERVICE_METADATA_BYTES_MAX};
 use trimtab_registry::outcome::Outcome;
-use trimtab_registry::rejection::{Missing, Rejection};
+use trimtab_registry::rejection::{Missing, Rejection, RollbackBlocked};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
 use trimtab_registry::timestamp::Timestamp;
 
+use crate::rollback::rollback_blocked;
 use crate::world::*;
 
 #[test]
@@ -307,15 +308,14 @@ fn group_limit_evicts_the_oldest_empty_group() {
     );
     let rejection = world.rejected(&register("s", "too-many", "x"));
     assert!(
-        rejection.to_string().contains("the limit of 100"),
+        matches!(rejection, Rejection::Full { limit: 100, .. }),
         "{rejection}"
     );
 
-    let gone = world.rejected(&rollback("s", Undo::Group(None)));
+    let (cause, _) = rollback_blocked(world.rejected(&rollback("s", Undo::Group(None))));
     assert!(
-        gone.to_string()
-            .contains("since been rolled back or torn down"),
-        "{gone}"
+        matches!(cause, RollbackBlocked::GroupsGone { .. }),
+        "{cause}"
     );
 }
 
@@ -326,7 +326,10 @@ fn too_many_instances_are_rejected() {
         world.apply(&register("s", "v1", &format!("i{i}"))).unwrap();
     }
     let rejection = world.apply(&register("s", "v1", "one-more")).unwrap_err();
-    assert!(rejection.to_string().contains("20000"), "{rejection}");
+    assert!(
+        matches!(rejection, Rejection::Full { limit: 20_000, .. }),
+        "{rejection}"
+    );
     // Existing instances can still re-register at the limit.
     world.apply(&register("s", "v1", "i0")).unwrap();
 }
@@ -421,13 +424,8 @@ fn reported_route_replaces_the_initial_route_and_its_history() {
     // The resulting state must survive a snapshot round trip.
     let restored = Registry::restore(world.registry.snapshot()).unwrap();
     assert_eq!(restored, world.registry);
-    let rejected = world.rollback().unwrap_err();
-    assert!(
-        rejected
-            .to_string()
-            .contains("no earlier route to roll back to"),
-        "{rejected}"
-    );
+    let (cause, _) = rollback_blocked(world.rollback().unwrap_err());
+    assert!(matches!(cause, RollbackBlocked::FirstRoute(_)), "{cause}");
 }
 
 #[test]

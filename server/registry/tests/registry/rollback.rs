@@ -15,7 +15,7 @@ fn undo_group(name: &str) -> Undo {
 }
 
 /// Extracts why a rollback was blocked and the suggested next steps.
-fn rollback_blocked(rejection: Rejection) -> (RollbackBlocked, Vec<String>) {
+pub(crate) fn rollback_blocked(rejection: Rejection) -> (RollbackBlocked, Vec<String>) {
     match rejection {
         Rejection::RollbackBlocked { cause, choices } => {
             (cause, choices.iter().map(describe_step).collect())
@@ -348,11 +348,8 @@ fn several_services_roll_back_together_or_not_at_all() {
         .apply(&shift(vec![to("catalog", switch("v2"))], change()))
         .unwrap();
     let both = rollback_all(&["catalog", "cart"], Undo::Group(None), named("back"));
-    let rejection = world.rejected(&both);
-    assert!(
-        rejection.to_string().contains("cart has no earlier route"),
-        "{rejection}"
-    );
+    let (cause, _) = rollback_blocked(world.rejected(&both));
+    assert_eq!(cause, RollbackBlocked::FirstRoute(service("cart")));
     assert_eq!(world.weights("catalog"), "v2=10000");
 
     world

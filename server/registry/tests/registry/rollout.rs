@@ -7,7 +7,7 @@ use trimtab_registry::command::{
     UpdateRollout,
 };
 use trimtab_registry::outcome::{Effect, Outcome};
-use trimtab_registry::rejection::RejectionKind;
+use trimtab_registry::rejection::{Rejection, RejectionKind, RolloutRejection};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, Cause, Finding, Move, Plan, Rollout, State};
 use trimtab_registry::route::Weights;
@@ -236,9 +236,12 @@ fn second_start_joins_the_same_group_and_replaces_another_only_if_asked() {
     let first = world.rollout();
     let joined = world.apply(&start(&[("s", "v2")])).unwrap();
     assert!(matches!(joined, Outcome::Rollout { joined: true, rollout, .. } if rollout == first));
-    let rejection = world.rejected(&start(&[("s", "v3")])).to_string();
+    let rejection = world.rejected(&start(&[("s", "v3")]));
     assert!(
-        rejection.contains("another rollout is already in progress"),
+        matches!(
+            rejection,
+            Rejection::Rollout(RolloutRejection::Other { .. })
+        ),
         "{rejection}"
     );
 

@@ -3,9 +3,11 @@
 use trimtab_registry::command::{Change, Command, StartRollout, UpdateRollout};
 use trimtab_registry::limits::{ANALYZED_ROLLOUTS_MAX, GROUPS_MAX};
 use trimtab_registry::outcome::Outcome;
+use trimtab_registry::rejection::RollbackBlocked;
 use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Cause, Move, Plan, State};
 
+use crate::rollback::rollback_blocked;
 use crate::rollout::{start, start_request, update_request, update_rollout};
 use crate::world::*;
 
@@ -292,10 +294,11 @@ fn rolling_back_the_control_onto_the_canary_requires_force() {
     world.apply(&teardown("s", "v0", change())).unwrap();
     world.apply(&start(&[("s", "v2")])).unwrap();
     let undo = || Undo::Group(Some(group("v1")));
-    let rejection = world.rejected(&rollback("s", undo())).to_string();
+    let (cause, _) = rollback_blocked(world.rejected(&rollback("s", undo())));
     assert!(
-        rejection.contains("v2, which is a newer release"),
-        "{rejection}"
+        matches!(&cause, RollbackBlocked::NewerRelease { group, .. }
+            if group.as_str() == "v2"),
+        "{cause}"
     );
     world
         .apply(&rollback_all(&["s"], undo(), forced()))

@@ -96,10 +96,12 @@ fn canary_requires_another_active_group() {
         world.apply(&suspect(vec![lease])).unwrap();
     }
     let rejection = world.rejected(&shift(vec![to("s", even("v2"))], change()));
-    assert!(
-        rejection.to_string().contains("has a ready instance"),
-        "{rejection}"
-    );
+    let expected = Rejection::NoOtherGroup {
+        service: service("s"),
+        group: group("v2"),
+        requires_ready: true,
+    };
+    assert_eq!(rejection, expected);
 }
 
 #[test]
@@ -278,7 +280,8 @@ fn shift_warns_about_unchanged_weight_without_ready_instances() {
 fn unknown_services_and_groups_are_rejected() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let rejection = world.rejected(&shift(vec![to("other", switch("v1"))], change()));
-    assert_eq!(rejection.to_string(), "service other is not registered");
+    let missing = Missing::Service(service("other"));
+    assert_eq!(rejection, Rejection::NotFound(missing));
     for target in [
         switch("v9"),
         canary("v9", 1),
@@ -353,7 +356,10 @@ fn shift_requires_1_to_64_distinct_services() {
     let rejection = world.rejected(&shift(twice, change()));
     assert!(matches!(rejection, Rejection::Invalid(_)), "{rejection}");
     let none = world.rejected(&shift(vec![], change()));
-    assert!(none.to_string().contains("1 to 64 services"), "{none}");
+    assert!(
+        matches!(&none, Rejection::Invalid(invalid) if invalid.field == "shifts"),
+        "{none}"
+    );
     let many = (0..65)
         .map(|i| to(&format!("s{i}"), switch("v1")))
         .collect();

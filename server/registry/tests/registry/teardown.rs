@@ -3,8 +3,9 @@
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::Status;
 use trimtab_registry::outcome::Outcome;
-use trimtab_registry::rejection::{Missing, Rejection};
+use trimtab_registry::rejection::{Missing, Rejection, RollbackBlocked};
 
+use crate::rollback::rollback_blocked;
 use crate::world::*;
 
 fn retiring_count(outcome: Result<Outcome, Rejection>) -> u32 {
@@ -96,9 +97,8 @@ fn tearing_down_the_only_group_requires_force_and_removes_the_service() {
     let mut world = World::with(&[("v1", 1)]);
     let rejection = world.rejected(&teardown("s", "v1", change()));
     assert!(
-        rejection
-            .to_string()
-            .contains("tearing it down would remove the service")
+        matches!(rejection, Rejection::GroupHasWeight { only: true, .. }),
+        "{rejection}"
     );
 
     assert_eq!(
@@ -131,12 +131,8 @@ fn removed_service_can_be_registered_again() {
     world.register("s", "v2", "new");
     assert_eq!(world.weights("s"), "v2=10000");
     assert_eq!(world.groups("s"), "v1:RETIRING v2:ACTIVE");
-    let rejection = world.rejected(&rollback("s", Undo::Group(None)));
-    let message = rejection.to_string();
-    assert!(
-        message.contains("no earlier route to roll back to"),
-        "{message}"
-    );
+    let (cause, _) = rollback_blocked(world.rejected(&rollback("s", Undo::Group(None))));
+    assert_eq!(cause, RollbackBlocked::FirstRoute(service("s")));
 }
 
 #[test]

@@ -501,6 +501,12 @@ mod tests {
             .expect("compressed");
         assert_eq!(decompress(&body, 5).expect("within the limit"), b"12345");
         let error = decompress(&body, 4).expect_err("over the limit");
-        assert!(error.to_string().contains("limit of 4 bytes"), "{error}");
+        assert!(
+            matches!(
+                error.downcast_ref::<UpstreamError>(),
+                Some(UpstreamError::TooLarge { bytes_max: 4 })
+            ),
+            "{error}"
+        );
     }
 }

@@ -231,6 +231,10 @@ mod tests {
     }
 
     fn alarms_with(leader_id: u64, replicas: &[ReplicaStatus]) -> Vec<String> {
+        texts(raised(leader_id, replicas))
+    }
+
+    fn raised(leader_id: u64, replicas: &[ReplicaStatus]) -> Vec<Alarm> {
         let consensus = ConsensusStatus {
             id: ReplicaId(1),
             role: Role::Follower,
@@ -254,7 +258,7 @@ mod tests {
             removed: false,
             fatal: None,
         };
-        texts(alarms(&consensus, replicas, Timestamp::UNIX_EPOCH))
+        alarms(&consensus, replicas, Timestamp::UNIX_EPOCH)
     }
 
     #[test]
@@ -286,9 +290,10 @@ mod tests {
             stuck_followers: vec![3],
             ..healthy(2)
         };
-        let found = alarms_with(2, &[healthy(1), leader, healthy(3)]);
+        let found = raised(2, &[healthy(1), leader, healthy(3)]);
         assert_eq!(found.len(), 1, "{found:?}");
-        assert!(found[0].starts_with("replica 3 hasn't replicated from the leader"));
+        assert_eq!(found[0].kind(), AlarmKind::ReplicaLagging);
+        assert_eq!(found[0].replica_id, 3);
     }
 
     #[test]
@@ -301,8 +306,9 @@ mod tests {
         let alarm =
             "replica 1 is not connected to the leader (replica 2). Check the network between them";
         assert_eq!(found, [alarm]);
-        let found = alarms_with(0, &[healthy(1), healthy(2)]).concat();
-        assert!(found.contains("replica 1 has no leader"), "{found}");
+        let found = raised(0, &[healthy(1), healthy(2)]);
+        assert_eq!(found[0].kind(), AlarmKind::NoLeader);
+        assert_eq!(found[0].replica_id, 1);
     }
 
     #[test]

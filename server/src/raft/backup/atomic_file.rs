@@ -191,7 +191,10 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let nowhere = directory.path().join("no such directory").join("backup");
         let error = write(&nowhere, "x", false).expect_err("nowhere");
-        assert!(error.to_string().contains("failed to create"), "{error}");
+        let BackupError::File { action, .. } = error else {
+            panic!("{error}");
+        };
+        assert_eq!(action, "create");
         assert!(write(Path::new("/"), "x", true).is_err());
     }
 }

@@ -1,5 +1,6 @@
 //! Storage tests using real files and a fault-injecting disk.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
@@ -230,7 +231,10 @@ fn full_disk_recovers_without_data_loss_once_the_failed_write_fits() {
         ..entries(index..=index, 2).remove(0)
     };
     let error = append(&mut storage, &[large(10)], hard_state(2, 9)).expect_err("is full");
-    assert!(error.to_string().contains("no storage space"), "{error}");
+    let StorageError::Io { source, .. } = error else {
+        panic!("{error}");
+    };
+    assert_eq!(source.kind(), ErrorKind::StorageFull);
     for room in [0, 2 * SEGMENT_BYTES] {
         disk.set_free_space(room);
         let error = storage.reopen().expect_err("there is no room for it");

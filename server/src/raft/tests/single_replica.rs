@@ -16,6 +16,7 @@ use super::super::entry::COMMAND_BYTES_MAX;
 use super::super::error::ProposeError;
 use super::super::handle::Handle;
 use super::super::membership::Contact;
+use super::super::message::MessageError;
 use super::super::start::{bootstrap, start};
 use super::super::status::Role;
 use super::super::testing::register;
@@ -302,34 +303,25 @@ async fn message_for_another_replica_cluster_or_disk_is_rejected() {
         messages: Vec::new(),
     };
     assert_eq!(handle.step(request()), Ok(()));
-    let rejections = [
-        (
-            RaftRequest {
-                cluster_id: 9,
-                ..request()
-            },
-            "0000000000000009",
-        ),
-        (
-            RaftRequest {
-                to_replica: 2,
-                ..request()
-            },
-            "for replica 2",
-        ),
-        (
-            RaftRequest {
-                to_disk: 99,
-                ..request()
-            },
-            "trimtab cluster readmit 1",
-        ),
-    ];
-    for (wrong, expected) in rejections {
-        let error = handle
-            .step(wrong)
-            .expect_err("should be rejected")
-            .to_string();
-        assert!(error.contains(expected), "{error}");
+    for (to_replica, cluster_id) in [(1, 9), (2, handle.cluster_id())] {
+        let misdirected = RaftRequest {
+            to_replica,
+            cluster_id,
+            ..request()
+        };
+        let expected = MessageError::Misdirected {
+            found: ReplicaId(to_replica),
+            found_cluster: cluster_id,
+            expected: ReplicaId(1),
+            expected_cluster: handle.cluster_id(),
+        };
+        assert_eq!(handle.step(misdirected), Err(expected.into()));
     }
+
+    let other_disk = RaftRequest {
+        to_disk: 99,
+        ..request()
+    };
+    let error = handle.step(other_disk).expect_err("wrong disk").to_string();
+    assert!(error.contains("trimtab cluster readmit 1"), "{error}");
 }

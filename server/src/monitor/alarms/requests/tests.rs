@@ -165,9 +165,10 @@ fn slow_release_is_compared_with_the_fastest() {
         }
     };
     let (view, loads) = half_and_half([("v41", took(2)), ("v44", took(100))]);
-    let alarms = texts(alarms_of(&view, &observed(&[("", &loads)])));
+    let alarms = alarms_of(&view, &observed(&[("", &loads)]));
     assert_eq!(alarms.len(), 1);
-    assert!(alarms[0].starts_with("v44 has a median latency of "));
+    assert_eq!(alarms[0].kind(), AlarmKind::ReleaseHighLatency);
+    assert_eq!(alarms[0].group, "v44");
 }
 
 #[test]

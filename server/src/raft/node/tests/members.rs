@@ -564,7 +564,10 @@ fn harmful_membership_changes_are_rejected_with_the_reason() {
     let lost = cluster
         .propose_change(1, &remove(3))
         .expect_err("should lose quorum");
-    assert!(lost.to_string().contains("replica 2"), "{lost}");
+    let ChangeError::LosesQuorum { unreachable, .. } = lost else {
+        panic!("{lost}");
+    };
+    assert_eq!(unreachable, [ReplicaId(2)]);
     let forced = Change::Remove {
         id: ReplicaId(3),
         force: true,
