@@ -205,7 +205,13 @@ async fn requests_succeed_when_failures_reach_the_ejection_limit() {
         max_ejected_percent: 50,
         ..long_ejection()
     };
-    set(&cluster, half).await;
+    // Least-loaded balancing could avoid an instance before it fails enough to be ejected.
+    let policy = Policy {
+        outliers: half,
+        balancing: Balancing::RoundRobin,
+        ..Policy::default()
+    };
+    set_policy(&cluster, policy).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
     let traffic = Traffic::start(&retry_safe(&client).await, 8);
     traffic.wait_for_progress(500).await;

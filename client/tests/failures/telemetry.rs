@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use metrics::{
     Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder,
@@ -12,6 +13,7 @@ use tonic::Code;
 use trimtab_client::Client;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_tests::cluster::Cluster;
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::traffic::get;
 
 use crate::instance::{Fault, Instance};
@@ -137,11 +139,10 @@ async fn requests_retries_and_ejections_are_counted_by_group() {
 
     instances[0].fail(Fault::Error(Code::Internal));
     let ejected = "trimtab_client_ejected_instances{service=catalog,group=v1}";
-    let mut requests_made = 0;
+    let started = Instant::now();
     while recorder.get(ejected) == 0.0 {
         get(&catalog, 1).await.unwrap();
-        requests_made += 1;
-        assert!(requests_made < 100_000, "it is not ejected");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "it is not ejected");
     }
     let failed = "trimtab_client_requests_total{service=catalog,group=v1,outcome=failure}";
     assert!(recorder.get(failed) >= 5.0);

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant as Time};
 
+use trimtab_client::policy::{Balancing, Policy};
 use trimtab_client::{Balancer, Client, Error};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
@@ -29,7 +30,14 @@ async fn vanished_instances_receive_traffic_until_enough_others_are_connected() 
     all_called(&balancer, &v1).await;
 
     // The view lists fewer than half of the connected instances, so all five keep getting traffic.
-    registry.state.publish(plain(11, &v1[..1]));
+    // Use round robin, because least-loaded balancing could favor the listed instance.
+    let policy = Policy {
+        balancing: Balancing::RoundRobin,
+        ..Policy::default()
+    };
+    let mut shrunk = plain(11, &v1[..1]);
+    shrunk.route.as_mut().unwrap().policy = Some((&policy).into());
+    registry.state.publish(shrunk);
     until("revision 11", || balancer.revision() == 11).await;
     let before = requests(&v1[1..]);
     for _ in 0..50 {

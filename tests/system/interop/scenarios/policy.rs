@@ -19,6 +19,9 @@ use crate::table::{self, Cell};
 /// Sample size for measuring a traffic split.
 const REQUESTS: usize = 300;
 
+/// Failures needed to eject an instance under the default policy.
+const EJECT_AFTER: usize = 5;
+
 /// gRPC clients need one full one-second interval of errors, so ejection can take two seconds.
 const EJECTION_TIMEOUT: Duration = Duration::from_millis(2_500);
 
@@ -52,10 +55,17 @@ pub(crate) fn ejection(installs: &Installs, directory: &Path) {
         }
         wait_until("a failed request", || probe.call(&Request::default()).error);
         let started = Instant::now();
+
+        // A run of successes alone doesn't prove an ejection, because least-loaded balancing also
+        // avoids an instance for a while after a slow response.
+        let mut failures = 1;
         let seconds = wait_until("the ejection", || {
             let seconds = started.elapsed().as_secs_f64();
-            (count(probe, 30, has_failed) == 0).then_some(seconds)
+            let new_failures = count(probe, 30, has_failed);
+            failures += new_failures;
+            (failures >= EJECT_AFTER && new_failures == 0).then_some(seconds)
         });
+
         let failed = count(probe, REQUESTS, has_failed);
         Cell::new(format!("ejected after {seconds:.1} s"), failed == 0)
     });
