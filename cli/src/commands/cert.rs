@@ -30,7 +30,7 @@ Examples:
   trimtab cert issue service/catalog --out catalog-tls    for catalog's instances
   trimtab cert issue replica/1 --host registry-1 --out certs/replica-1   renew a certificate
   trimtab cert issue deployer/cart/catalog --out deploy-tls   can deploy these two services
-  trimtab cert kubernetes --namespace trimtab | kubectl apply -f -
+  trimtab cert kubernetes --namespace trimtab --new-ca | kubectl apply -f -
   trimtab cert show certs/replica-1";
 
 /// Default lifetime of a new certificate. Renewals keep the previous certificate's lifetime.
@@ -50,7 +50,7 @@ pub(crate) struct CertArgs {
 enum Command {
     /// Generate a CA, a certificate for each replica and an operator certificate
     Cluster(ClusterArgs),
-    /// Print the Helm chart's Secrets and generate an operator certificate. Run again to renew them
+    /// Print new or renewed Secrets for the Helm chart, and generate an operator certificate
     Kubernetes(kubernetes::KubernetesArgs),
     /// Issue or renew a certificate
     Issue(IssueArgs),

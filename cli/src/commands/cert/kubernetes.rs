@@ -45,7 +45,11 @@ pub(super) struct KubernetesArgs {
     #[arg(long, value_name = "HOST", value_parser = parse_host)]
     host: Vec<String>,
 
-    /// Output directory for the CA and your operator certificate. An existing CA is reused
+    /// Generate a CA for a new registry. Omit this flag to renew certificates or add a gateway
+    #[arg(long)]
+    new_ca: bool,
+
+    /// Directory for the CA and your operator certificate
     #[arg(long, default_value = "certs", value_name = "DIR")]
     out: PathBuf,
 
@@ -71,21 +75,10 @@ fn parse_label(text: &str) -> Result<String, &'static str> {
 pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError> {
     let ca = args.out.join("ca");
     let operator_directory = args.out.join("operator");
-    let is_new_ca = !ca.exists();
-    if is_new_ca && operator_directory.exists() {
-        let message = format!(
-            "{} exists, but its CA is missing from {}",
-            operator_directory.display(),
-            ca.display()
-        );
-        let hint =
-            "restore the CA, or choose a different directory with --out to set up a new registry";
-        return Err(CliError::new(ErrorReason::Rejected, message).hint(hint));
-    }
-    let authority = if is_new_ca {
-        create_authority(&ca)?
+    let authority = if args.new_ca {
+        create_authority(&ca, &operator_directory)?
     } else {
-        Authority::read(&ca).map_err(invalid_argument_error)?
+        read_authority(&ca)?
     };
 
     let issue = |role, hosts: &[String]| issue(&authority, &role, hosts, args.lifetime);
@@ -108,7 +101,7 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
     output.result(&list, |list| format!("{list:#}\n"))?;
 
-    let origin = if is_new_ca {
+    let origin = if args.new_ca {
         "generated a new CA. Back it up: renewals need its key, which isn't stored in any Secret"
     } else {
         "issued new certificates from the existing CA"
@@ -121,7 +114,31 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
     Ok(())
 }
 
-fn create_authority(directory: &Path) -> Result<Authority, CliError> {
+/// Reads the existing CA.
+///
+/// A missing CA isn't generated implicitly. Our output is piped to `kubectl apply`, so a renewal
+/// from the wrong directory would replace a live registry's CA and lock out its clients.
+fn read_authority(directory: &Path) -> Result<Authority, CliError> {
+    if !directory.exists() {
+        let message = format!("no CA found in {}", directory.display());
+        let hint = "set --out to the directory that you installed the registry with, or pass \
+                    --new-ca if this is a new registry";
+        return Err(CliError::new(ErrorReason::Rejected, message).hint(hint));
+    }
+
+    Authority::read(directory).map_err(invalid_argument_error)
+}
+
+fn create_authority(directory: &Path, operator_directory: &Path) -> Result<Authority, CliError> {
+    for path in [directory, operator_directory] {
+        if path.exists() {
+            let message = format!("{} already exists", path.display());
+            let hint = "omit --new-ca to use that registry's CA, or set --out to a different \
+                        directory for a new registry";
+            return Err(CliError::new(ErrorReason::Rejected, message).hint(hint));
+        }
+    }
+
     let authority = Authority::new().map_err(failure_error)?;
     authority.write(directory).map_err(write_error(directory))?;
     Ok(authority)

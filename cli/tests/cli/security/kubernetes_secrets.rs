@@ -31,7 +31,7 @@ fn secrets_omit_ca_key_and_stay_compatible_after_renewal() {
         "--out",
         &certs,
     ];
-    let first = run(&command).json();
+    let first = run(&[&command[..], &["--new-ca"]].concat()).json();
     let renewed = run(&command).json();
     let ca_key = fs::read_to_string(path("certs/ca/ca.key")).unwrap();
     assert!(!first.to_string().contains(ca_key.lines().nth(2).unwrap()));
@@ -59,14 +59,31 @@ fn secrets_omit_ca_key_and_stay_compatible_after_renewal() {
         ]);
         assert_eq!(status.code, Some(0), "{}", status.stderr);
     }
+}
 
-    // The command must not generate a new CA, which the running replicas wouldn't trust.
-    fs::remove_dir_all(path("certs/ca")).unwrap();
-    let rejected = run(&command);
-    assert_eq!((rejected.code, &*rejected.stdout), (Some(1), ""));
-    assert!(
-        rejected.stderr.contains("its CA is missing from"),
-        "{}",
-        rejected.stderr
-    );
+/// Applying Secrets from a different CA would lock every client out of a running registry.
+#[test]
+fn ca_is_only_generated_on_request_and_never_replaced() {
+    let directory = tempfile::tempdir().unwrap();
+    let certs = directory.path().join("certs");
+    let out = format!("--out={}", certs.display());
+    let renew = ["cert", "kubernetes", "--namespace=infra", &out];
+    let install = [&renew[..], &["--new-ca"]].concat();
+    let assert_rejected = |command: &[&str]| {
+        let output = run(command);
+        assert_eq!((output.code, &*output.stdout), (Some(1), ""), "{command:?}");
+    };
+
+    assert_rejected(&renew);
+    assert!(!certs.exists());
+
+    assert_eq!(run(&install).code, Some(0));
+    let ca_key = fs::read(certs.join("ca/ca.key")).unwrap();
+    assert_rejected(&install);
+    assert_eq!(fs::read(certs.join("ca/ca.key")).unwrap(), ca_key);
+
+    // The operator certificate still shows that this directory belongs to a registry.
+    fs::remove_dir_all(certs.join("ca")).unwrap();
+    assert_rejected(&renew);
+    assert_rejected(&install);
 }
