@@ -11,6 +11,7 @@ RUN mkdir -p /image/etc /image/usr/bin /image/usr/share/doc/trimtab /image/var/l
  && install -d -m 1777 /image/tmp \
  && install -d -m 0700 -o 970 -g 970 /image/var/lib/trimtab \
  && cp target/release/trimtab target/release/trimtab-kubernetes /image/usr/bin \
+ && install -D -m 0644 /etc/ssl/certs/ca-certificates.crt /image/etc/ssl/certs/ca-certificates.crt \
  && cp LICENSE /image/usr/share/doc/trimtab \
  && SOURCE_DATE_EPOCH=0 deploy/packages/licenses "$(rustc --print host-tuple)" >/image/usr/share/doc/trimtab/THIRD-PARTY-LICENSES \
  && echo 'trimtab:x:970:970::/var/lib/trimtab:/sbin/nologin' >/image/etc/passwd \
