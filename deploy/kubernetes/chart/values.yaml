@@ -102,6 +102,8 @@ gateway:
   # Ingress hosts, e.g. { host: shop.example.com, namespace: shop, service: cart }. Point the
   # Ingress at that namespace's RELEASE-ingress Service, which serves only these hosts.
   hosts: []
+  # Set to null if an autoscaler manages the gateway, so that upgrades leave the count alone.
+  # Kubernetes scales an existing gateway to one Pod when you do, until the autoscaler corrects it.
   replicas: 2
   image: envoyproxy/envoy:distroless-v1.40.0
   # Worker threads per Pod.
@@ -121,6 +123,8 @@ gateway:
   tolerations: []
   priorityClassName: ""
 
+# Changing these on a running registry reissues its certificates, which locks out existing clients
+# unless the CA stays the same (docs/guides/kubernetes-operations.md).
 certManager:
   # When false, create the RELEASE-replica, RELEASE-sync and RELEASE-gateway Secrets yourself with
   # `trimtab cert kubernetes`.

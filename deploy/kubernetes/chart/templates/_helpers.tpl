@@ -82,3 +82,11 @@ preferredDuringSchedulingIgnoredDuringExecution:
         matchLabels: {{- include "trimtab.selector" $ | nindent 10 }}
   {{- end }}
 {{- end }}
+
+{{/*
+Annotations for a gateway's resources. Application Services point at the gateway, so it has to keep
+working after the chart is rolled back to a revision without it.
+*/}}
+{{- define "trimtab.keep" -}}
+{ helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false" }
+{{- end }}

@@ -37,13 +37,13 @@ spec: { ca: { secretName: {{ $name }}-ca } }
 {{- $roles := dict "replica" "replica" "sync" (print "source/" .Values.sync.source) "operator" "operator/admin" }}
 {{- range .Values.gateway.namespaces }}
 {{- if not (hasSuffix "ClusterIssuer" (get $.Values.certManager.issuerRef "kind")) }}
-{{- fail "a gateway needs its Secret in its own namespace. Set certManager.issuerRef to a ClusterIssuer with an approver policy" }}
+{{- fail "a gateway needs its Secret in its own namespace. Set certManager.issuerRef to a ClusterIssuer with an approver policy. If the registry is already running, the issuer must use its current CA" }}
 {{- end }}
 {{- $_ := set $roles (print "gateway/" .) (print "reader/gateway." .) }}
 {{- end }}
 {{- range .Values.links }}
 {{- if not $.Values.certManager.issuerRef }}
-{{- fail "both regions of a link need the same CA. Set certManager.issuerRef to an issuer with that CA" }}
+{{- fail "both regions of a link need the same CA. Set certManager.issuerRef to an issuer with that CA. If the registry is already running, the issuer must use its current CA" }}
 {{- end }}
 {{- $_ := set $roles (print "link-" .region) (print "source/link." .region) }}
 {{- end }}
@@ -57,6 +57,9 @@ metadata:
   name: {{ $name }}-{{ $owner }}
   namespace: {{ $parts._1 | default $namespace | quote }}
   labels: {{- $labels | nindent 4 }}
+  {{- if eq $owner "gateway" }}
+  annotations: {{ include "trimtab.keep" $ }}
+  {{- end }}
 spec:
   secretName: {{ $name }}-{{ $owner }}
   uris: ["spiffe://trimtab/{{ $role }}"]

@@ -23,10 +23,11 @@ metadata:
   name: {{ $name }}
   namespace: {{ quote $namespace }}
   labels: {{- $labels | nindent 4 }}
-  # Application Services point here, so a chart rollback must not delete the gateway.
-  annotations: { helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false" }
+  annotations: {{ include "trimtab.keep" $ }}
 spec:
+  {{- if not (kindIs "invalid" $values.replicas) }}
   replicas: {{ $values.replicas }}
+  {{- end }}
   # Keep old Pods until their replacements have routes.
   strategy: { rollingUpdate: { maxUnavailable: 0, maxSurge: 100% } }
   selector:
@@ -99,7 +100,7 @@ metadata:
   name: {{ $.Release.Name }}-ingress
   namespace: {{ quote $namespace }}
   labels: {{- $labels | nindent 4 }}
-  annotations: { helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false" }
+  annotations: {{ include "trimtab.keep" $ }}
 spec:
   selector: {{- include "trimtab.selector" $component | nindent 4 }}
   ports: [{ name: http, port: 80, targetPort: ingress }]
@@ -110,6 +111,7 @@ metadata:
   name: {{ $name }}
   namespace: {{ quote $namespace }}
   labels: {{- $labels | nindent 4 }}
+  annotations: {{ include "trimtab.keep" $ }}
 spec:
   maxUnavailable: 1
   selector:
