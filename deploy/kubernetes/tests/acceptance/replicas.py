@@ -221,3 +221,25 @@ def all_volumes_lost(run):
     require(fixture.group_state("v0") == "dark", f"v0 is {fixture.group_state('v0')}")
     require(not fixture.has_alarm("route_unconfirmed"), "the route is a guess")
     return f"{len(before)} instances returned after {seconds:.0f} s; the older group stayed dark, and got 0 requests"
+
+
+def restored_backup(run):
+    # The sync controller can't restore revocations, so they show where the state came from.
+    trimtab("auth revoke reader/before-backup")
+    trimtab("snapshot save backup.snap")
+    trimtab("auth revoke reader/after-backup")
+    before, requests = fixture.instances("catalog"), run.traffic.from_now()
+
+    follow_guide("Restore a backup")
+    kubectl(f"wait pods {fixture.REPLICA_PODS} --for condition=Ready --timeout 2m")
+
+    require(trimtab_json("auth restore reader/before-backup")["changed"], "the backup was ignored")
+    require(not trimtab_json("auth restore reader/after-backup")["changed"], "old data survived")
+    until("the instances are ready", lambda: fixture.instances("catalog") == before, 300, 1)
+    until(
+        "both callers and gateways use the restored registry",
+        lambda: trimtab_json("status catalog")["callers_confirmed"] == 4,
+        180,
+    )
+    requests.require_only("v1")
+    return "the backup was restored, and all three replicas are Ready"
