@@ -103,7 +103,7 @@ fn check(seeds: u64) {
         );
         let wrong = Vec::from_iter(summaries.iter().filter(|summary| match cause {
             Some((_, cause)) => summary.state != State::RolledBack || !cause.matches(summary),
-            None => summary.state != State::Completed,
+            None => summary.state != State::Completed || summary.was_held(),
         }));
         // This release's 0.36% error rate is within the margin that a bake allows, so it ships in
         // about one rollout in five.
@@ -114,19 +114,6 @@ fn check(seeds: u64) {
         };
         if wrong.len() as u64 > allowed {
             problems.push(format!("{name}, {} times: {:?}", wrong.len(), wrong[0]));
-        }
-
-        // This canary happened to serve more redirects and 404s than its control (5.5% against
-        // 4.4%), and resampling makes that difference significant. The canary then has to prove
-        // that it's within the threshold, which occasionally takes long enough to cause a hold.
-        let holds_allowed = if name.starts_with("good-express") {
-            seeds / 20
-        } else {
-            0
-        };
-        let held = Vec::from_iter(summaries.iter().filter(|summary| summary.was_held()));
-        if cause.is_none() && held.len() as u64 > holds_allowed {
-            problems.push(format!("{name}, held {} times: {:?}", held.len(), held[0]));
         }
         files += 1;
     }
