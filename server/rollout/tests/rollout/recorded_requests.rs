@@ -56,8 +56,14 @@ const CAUSES: [(&str, Expected); 6] = [
     ("bad-uvicorn-upload", ErrorStatus("503")),
 ];
 
-/// One recorded minute of requests to `[v1, v2]`, each as `(method, row, response features)`.
-type Minute = [Vec<(String, Row, String)>; 2];
+/// One recorded minute.
+#[derive(Default)]
+struct Minute {
+    /// The method of every request, whichever release served it.
+    requests: Vec<String>,
+    /// The responses from `[v1, v2]` by method, each as `(row, response features)`.
+    responses: [BTreeMap<String, Vec<(Row, String)>>; 2],
+}
 
 #[test]
 fn each_recorded_release_gets_its_verdict() {
@@ -122,6 +128,10 @@ fn check(seeds: u64) {
 
 /// Runs a rollout on resampled traffic. Both releases draw from the same recorded minute, because
 /// the machine's load varied over time.
+///
+/// As in production, a request is chosen before it's routed. Sampling each release's own requests
+/// would repeat any chance difference in their mix, such as a few more 404s from scanners, until it
+/// became statistically significant.
 fn run(minutes: &[Minute], seed: u64) -> Summary {
     let (mut random, mut caller) = (SmallRng::seed_from_u64(seed), Caller::new());
     let mut sampling = SmallRng::seed_from_u64(!seed);
@@ -129,9 +139,17 @@ fn run(minutes: &[Minute], seed: u64) -> Summary {
         let index = (at.minute + seed as f64).rem_euclid(minutes.len() as f64) as usize;
         let (minute, mut load) = (&minutes[index], ServiceLoad::default());
         let instances = [log.group("v1"), log.group("v2")];
-        for _ in 0..minute.iter().map(Vec::len).sum::<usize>() / 12 {
+        for _ in 0..minute.requests.len() / 12 {
+            let method = &minute.requests[random.random_range(0..minute.requests.len())];
             let side = usize::from(random.random_bool(at.share));
-            let (method, row, names) = &minute[side][random.random_range(0..minute[side].len())];
+
+            // The release may not have served a rare method in this minute.
+            let mut candidates = minutes[index..].iter().chain(&minutes[..index]);
+            let responses = candidates
+                .find_map(|minute| minute.responses[side].get(method))
+                .unwrap_or_else(|| panic!("only one release served {method}"));
+            let (row, names) = &responses[random.random_range(0..responses.len())];
+
             let called = (instances[side][random.random_range(0..2)], &**method, *row);
             caller.report((&mut load, at), called, sampling.random(), || {
                 features(names, row)
@@ -189,14 +207,15 @@ fn read(path: &Path) -> Vec<Minute> {
             },
         };
         let side = usize::from(instance.starts_with("v2"));
-        minutes.entry(number(second) / 60).or_default()[side].push((
-            method.to_owned(),
-            row,
-            features.to_owned(),
-        ));
+        let minute = minutes.entry(number(second) / 60).or_default();
+        minute.requests.push(method.to_owned());
+        let responses = minute.responses[side].entry(method.to_owned()).or_default();
+        responses.push((row, features.to_owned()));
     }
-    let minutes = minutes.into_values();
-    minutes
-        .filter(|minute| minute.iter().all(|requests| requests.len() >= 100))
-        .collect()
+
+    let is_busy = |minute: &Minute| {
+        let mut releases = minute.responses.iter();
+        releases.all(|by_method| by_method.values().flatten().count() >= 100)
+    };
+    minutes.into_values().filter(is_busy).collect()
 }
