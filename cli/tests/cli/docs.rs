@@ -172,11 +172,16 @@ fn commands(line: &str) -> Vec<String> {
     let line = format!(" {}", line.join("$"));
     let line = line.split(" #").next().unwrap_or_default();
     let ends = |word: &str| word == "--" || word.contains(['|', '&', ';', '<', '>', ')']);
-    let commands = line.split(" trimtab ").skip(1).map(|rest| {
-        let words = rest.split_whitespace().take_while(|word| !ends(word));
-        words.collect::<Vec<_>>().join(" ")
-    });
-    let is_command =
-        |line: &String| line.starts_with(|first: char| first.is_alphabetic() || first == '-');
-    commands.filter(is_command).collect()
+
+    let mut commands = Vec::new();
+    let mut words = line.split_whitespace();
+    while words.any(|word| word == "trimtab") {
+        // Consume the whole command, since `trimtab` can also be an argument, such as a namespace.
+        let arguments = words.by_ref().take_while(|word| !ends(word));
+        let command = Vec::from_iter(arguments).join(" ");
+        if command.starts_with(|first: char| first.is_alphabetic() || first == '-') {
+            commands.push(command);
+        }
+    }
+    commands
 }
