@@ -54,7 +54,8 @@ test('a failing release can be rolled back from the overview using only the keyb
   assert.deepEqual(await weights('pay'), { v1: 5000, v2: 5000 }, 'the preview changes nothing');
   const reason = `it's $HOME; "bad"`;
   await page.keyboard.type(reason);
-  const line = await dialog.locator('code', { hasText: 'bad' }).textContent();
+  // Rendering lags input by a frame, so wait for the last character.
+  const line = await dialog.locator('code', { hasText: '"bad"' }).textContent();
   const words = execFileSync('sh', ['-c', `printf '%s\\n' ${line}`], { encoding: 'utf8' })
     .trimEnd()
     .split('\n');
