@@ -217,22 +217,22 @@ test('a deployer sees buttons only for its services', async (t) => {
 });
 
 test('a rule set over HTTP is displayed, then removed when its group is rolled back', async (t) => {
-  await twoReleases('search');
+  await twoReleases('quote');
   const rule = {
     condition: { header: { name: 'x-tester', value: { exact: 'alice' } } },
     group: 'v2',
     fallback: false,
   };
-  const response = await fetch(`${proxy.origin}/api/v1/services/search/rules`, {
+  const response = await fetch(`${proxy.origin}/api/v1/services/quote/rules`, {
     method: 'POST',
     headers: { authorization: `Bearer ${proxy.token}`, 'content-type': 'application/json' },
     body: JSON.stringify({ rules: [rule] }),
   });
   assert.equal(response.status, 200, await response.text());
-  const rules = async () => (await registry.cli('status', 'search')).route.rules;
+  const rules = async () => (await registry.cli('status', 'quote')).route.rules;
   assert.deepEqual(await rules(), [rule]);
 
-  const page = await open(t, '/services/search');
+  const page = await open(t, '/services/quote');
   await page.getByText('header x-tester is alice → v2').waitFor();
   await button(page, 'Roll back').click();
   await page
@@ -244,15 +244,15 @@ test('a rule set over HTTP is displayed, then removed when its group is rolled b
 });
 
 test('address search and rollout actions work with six windows open', async (t) => {
-  await twoReleases('mail');
-  const [{ address }] = (await registry.cli('resolve', 'mail')).instances;
+  await twoReleases('ship');
+  const [{ address }] = (await registry.cli('resolve', 'ship')).instances;
   let page = await open(t, '/cluster');
   for (let windows = 1; windows < 6; windows++) {
     page = await page.context().newPage();
     await page.goto(`${proxy.origin}/?search=${address}`);
     await page.getByText('1 service found').waitFor();
   }
-  await page.getByRole('link', { name: 'mail' }).click();
+  await page.getByRole('link', { name: 'ship' }).click();
   for (const [name, share] of [
     ['Start rollout', 100],
     ['Roll back v2', undefined],
@@ -260,6 +260,6 @@ test('address search and rollout actions work with six windows open', async (t) 
   ]) {
     await button(page, name).click();
     await confirm(page, name);
-    assert.equal((await weights('mail')).v2, share);
+    assert.equal((await weights('ship')).v2, share);
   }
 });
