@@ -22,7 +22,7 @@ use trimtab_registry::view::ServiceView;
 use self::excess::Excess;
 use self::requests::{RequestWindow, Scope};
 use crate::load::LOAD_WINDOW;
-use crate::rate::{FAILURES_MIN, Fault};
+use crate::rate::{FAILURES_MIN, Fault, Rate};
 use crate::recent_history::{LongWindows, Window};
 use crate::service_load::ServiceLoad;
 use crate::threshold::Threshold;
@@ -77,7 +77,7 @@ pub struct Finding {
     /// The healthier release that the subject was compared with.
     pub better: Option<GroupName>,
     /// The release to consider rolling back. Either it performs worse than another release, or the
-    /// problem started when it took over the traffic.
+    /// problem started after it took over the traffic.
     pub suspect: Option<GroupName>,
     /// Whether the last 10 seconds are enough to show the problem.
     pub is_recent: bool,
@@ -129,29 +129,25 @@ impl Evidence<'_> {
         for finding in &mut findings {
             if has_instance_finding {
                 finding.only_release = None;
-            } else if finding.subject == Subject::Service && self.errors_started_at_switch(&scope) {
-                finding.suspect.clone_from(&finding.only_release);
+            } else if finding.subject == Subject::Service {
+                finding.suspect = self.release_worse_since_switch(&scope).cloned();
             }
         }
         findings
     }
 
-    /// Returns whether the error rate jumped to its current level at the last switch.
-    fn errors_started_at_switch(&self, scope: &Scope) -> bool {
-        let Some(around) = self.long.around_switch else {
-            return false;
-        };
+    /// Returns the release that took over all traffic in the last hour, if its error rate is well
+    /// above that of the releases it replaced.
+    fn release_worse_since_switch(&self, scope: &Scope) -> Option<&GroupName> {
+        let release = self.view.route.weights.only()?;
+        let threshold = SWITCH_INCREASE_THRESHOLD.above(self.long.old_error_rate?.fraction());
 
         // Estimate the current error rate from the shortest window that has enough errors.
         let current = self
             .recent_then_long_windows(scope, &self.long.all)
-            .map(|window| window.service_rates().all)
-            .find(|rate| rate.faults >= FAILURES_MIN);
-
-        current.is_some_and(|current| {
-            current.fraction() > SWITCH_INCREASE_THRESHOLD.above(around.before.fraction())
-                && !current.is_significantly_above(around.after)
-        })
+            .map(|window| Rate::from_requests(&window.load_for(release)))
+            .find(|rate| rate.faults >= FAILURES_MIN)?;
+        (current.fraction() > threshold).then_some(release)
     }
 
     /// Returns the findings relevant to a proposed weight change.

@@ -32,12 +32,8 @@ const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// How long after a switch the new release is compared with the releases it replaced.
 const SWITCH_RETENTION: Duration = Duration::from_secs(3_600);
 
-/// Target number of requests for measuring the error rate just before and just after a switch.
-const AROUND_SWITCH_REQUESTS: u64 = 30;
-
-/// The period just after a switch. The new release's initial error rate is measured for at least
-/// this long, and only by a replica that notices the switch within this period.
-const AFTER_SWITCH_PERIOD: Duration = Duration::from_secs(30);
+/// Target number of requests for measuring the old releases' last known error rate.
+const LAST_REQUESTS: u64 = 30;
 
 /// Recent traffic for all services.
 #[derive(Debug, Default)]
@@ -53,20 +49,9 @@ pub struct RecentHistory {
 #[derive(Debug)]
 struct Switch {
     revision: Revision,
-    at: Timestamp,
-    group: GroupName,
     before: Option<BeforeSwitch>,
-    /// Error rates around the switch, or `None` if this replica missed the first requests after it.
-    around: Option<AroundSwitch>,
-}
-
-/// Error rates immediately before and after a switch.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct AroundSwitch {
-    /// Measured over the last requests to the old releases.
-    pub(crate) before: Rate,
-    /// Measured over the first requests to the new release.
-    pub(crate) after: Rate,
+    /// The error rate of the last requests to the old releases.
+    old_error_rate: Rate,
 }
 
 /// A service's 1, 3 and 10 minute windows, shortest first.
@@ -78,7 +63,8 @@ pub struct LongWindows {
     /// shortening.
     pub(crate) since_change: Option<Vec<Window>>,
     pub(crate) before_switch: Option<BeforeSwitch>,
-    pub(crate) around_switch: Option<AroundSwitch>,
+    /// The old releases' last known error rate, for an hour after a switch.
+    pub(crate) old_error_rate: Option<Rate>,
     pub(crate) solo: SoloAges,
 }
 
@@ -129,10 +115,6 @@ struct InstanceRequests {
 impl RecentHistory {
     /// Records a service's traffic during `period`.
     pub fn record(&mut self, service: &str, period: Range<Timestamp>, load: &ServiceLoad) {
-        if let Some(switch) = self.switches.get_mut(service) {
-            switch.add(period.end, load);
-        }
-
         let slices = self.slices.entry(service.to_owned()).or_default();
         let solo = self.solo.entry(service.to_owned()).or_default();
         solo.record(period.end, load, |group, id| {
@@ -181,7 +163,7 @@ impl RecentHistory {
             let slices = self.slices.get(name);
             let mut switch = match previous_switches.remove(name) {
                 Some(switch) if switch.revision == change.revision => switch,
-                _ => match Switch::new(change, slices, now) {
+                _ => match Switch::new(change, slices) {
                     Some(switch) => switch,
                     None => continue,
                 },
@@ -229,7 +211,7 @@ impl RecentHistory {
             since_change: (comparable_slices < slices.len())
                 .then(|| build_windows(slices, comparable_slices, now)),
             before_switch: switch.and_then(|switch| switch.before.clone()),
-            around_switch: switch.and_then(|switch| switch.around),
+            old_error_rate: switch.map(|switch| switch.old_error_rate),
             solo: solo.unwrap_or_default(),
         }
     }
@@ -346,45 +328,26 @@ impl LongWindows {
 // === impl Switch ===
 
 impl Switch {
-    fn new(change: &RouteChange, slices: Option<&VecDeque<Slice>>, now: Timestamp) -> Option<Self> {
+    fn new(change: &RouteChange, slices: Option<&VecDeque<Slice>>) -> Option<Self> {
         let group = change.after.weights.only()?;
 
-        let mut before = Rate::default();
+        let mut old_error_rate = Rate::default();
         for slice in slices.into_iter().flatten().rev() {
-            if before.requests >= AROUND_SWITCH_REQUESTS {
+            if old_error_rate.requests >= LAST_REQUESTS {
                 break;
             }
             for (target, load) in &slice.groups {
                 if target.as_ref() != Some(group) {
-                    before = before.merge(Rate::from_requests(load));
+                    old_error_rate = old_error_rate.merge(Rate::from_requests(load));
                 }
             }
         }
 
-        let is_new = now.saturating_duration_since(change.at) <= AFTER_SWITCH_PERIOD;
         Some(Self {
             revision: change.revision,
-            at: change.at,
-            group: group.clone(),
             before: None,
-            around: is_new.then_some(AroundSwitch {
-                before,
-                after: Rate::default(),
-            }),
+            old_error_rate,
         })
-    }
-
-    /// Adds a period ending at `end` to the post-switch sample, unless the sample is complete.
-    fn add(&mut self, end: Timestamp, load: &ServiceLoad) {
-        let Some(around) = &mut self.around else {
-            return;
-        };
-
-        let is_complete = end > self.at.saturating_add(AFTER_SWITCH_PERIOD)
-            && around.after.requests >= AROUND_SWITCH_REQUESTS;
-        if !is_complete && let Some(load) = load.groups.get(&Some(self.group.clone())) {
-            around.after = around.after.merge(Rate::from_requests(load));
-        }
     }
 }
 

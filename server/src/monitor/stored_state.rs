@@ -11,6 +11,7 @@ use trimtab_registry::rejection::TooFewReady;
 use trimtab_registry::route::Route;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
+use trimtab_rollout::stored_checkpoint;
 
 use crate::convert;
 use crate::monitor::alarms;
@@ -40,6 +41,8 @@ pub(crate) struct StoredState {
     pub(crate) retiring: Vec<GroupName>,
     /// See [`Registry::rollback_candidates`].
     pub(crate) rollback_candidates: BTreeMap<GroupName, Option<TooFewReady>>,
+    /// Whether the canary has all traffic again because a step back showed the control to be worse.
+    pub(crate) is_rollback_unsafe: bool,
     pub(crate) has_sources: bool,
     /// Groups that have had a rolling update since the latest route change.
     pub(crate) updated_groups: Vec<String>,
@@ -101,6 +104,9 @@ impl StoredState {
             bypass_alarm: newest
                 .and_then(|rollout| alarms::rollout::bypass_alarm(rollout, service)),
             rollback_candidates: registry.rollback_candidates(name),
+            is_rollback_unsafe: newest.is_some_and(|rollout| {
+                rollout.has_all_traffic() && stored_checkpoint(rollout).is_rollback_unsafe
+            }),
             has_sources: registry.has_owning_source(name),
             updated_groups: updates
                 .filter_map(|change| change.subject.clone())

@@ -122,6 +122,28 @@ fn success_rate_collapse_after_the_switch_is_detected() {
 }
 
 #[test]
+fn first_alarm_suspects_a_release_that_fails_within_an_hour_of_its_switch() {
+    for requests_per_second in [1.0, 8.0, 500.0] {
+        for delay in [0, 5 * MINUTE, 50 * MINUTE, 70 * MINUTE] {
+            let mut service = with_share(requests_per_second, 90, HEALTHY, 0);
+            service.run(2 * MINUTE);
+            service.shift(100);
+            service.run(delay);
+
+            service.v2 = failing(0.5);
+            while !service
+                .firing()
+                .contains(&FindingKind::ServiceHighErrorRate)
+            {
+                service.run(5);
+            }
+            let case = format!("{requests_per_second} req/s, after {delay} s");
+            assert_eq!(service.suspects_v2(), delay < HOUR, "{case}");
+        }
+    }
+}
+
+#[test]
 fn error_rate_near_the_threshold_fires_once() {
     for (seed, requests_per_second) in (0..).zip([5.0, 20.0, 100.0, 1_000.0]) {
         let mut service = with_share(requests_per_second, 0, HEALTHY, seed);

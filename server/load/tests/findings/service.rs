@@ -187,6 +187,16 @@ impl Service {
             .count()
     }
 
+    /// Returns whether the service-wide error rate finding suggests rolling back v2.
+    pub(crate) fn suspects_v2(&self) -> bool {
+        self.find(|evidence| evidence.findings())
+            .iter()
+            .any(|finding| {
+                finding.subject.kind() == FindingKind::ServiceHighErrorRate
+                    && finding.suspect == Some(group("v2"))
+            })
+    }
+
     /// Returns the release findings that the guard would see when switching to v2.
     pub(crate) fn guard_findings_for_v2(&self) -> Vec<FindingKind> {
         let findings = self

@@ -10,7 +10,8 @@ use crate::monitor::stored_state::StoredState;
 /// Replaces or removes an alarm's suggested rollback if:
 ///
 /// - the failing group isn't a new release,
-/// - its rollout was configured to tolerate the regression, or
+/// - its rollout was configured to tolerate the regression,
+/// - the previous release did worse when the rollout stepped back, or
 /// - the previous release lacks the capacity to take the traffic.
 pub(super) fn adjust(alarm: &mut Alarm, service: &ServiceName, stored: &StoredState) {
     let Some(rollback) = alarm
@@ -41,6 +42,10 @@ pub(super) fn adjust(alarm: &mut Alarm, service: &ServiceName, stored: &StoredSt
                  see its verdict"
             );
             alarm.action = action(Verb::RolloutStatus, service, "");
+        }
+        None if stored.is_rollback_unsafe => {
+            alarm.advice =
+                format!("Rolling back may be unsafe: the old release did worse than {group}");
         }
         None => keep_rollback_if_safe(alarm, rollback, stored),
         Some(_) => alarm.advice.clear(),

@@ -40,7 +40,8 @@ fn run(seeds: std::ops::Range<u64>) -> Counts {
                 .collect();
             for action in &actions {
                 counts.actions += 1;
-                if system.failures_after(action) > system.failures() + 1e-9 {
+                let is_harmful = system.failures_after(action) > system.failures() + 1e-9;
+                if is_harmful && !system.has_hidden_fault(&action.service) {
                     counts.harmful.push(seed);
                 }
             }

@@ -255,6 +255,16 @@ impl System {
         service.expect("registered").instances().len() < 2 * SIZE
     }
 
+    /// Returns whether v1 broke after losing its traffic, which no alarm can detect.
+    pub(super) fn has_hidden_fault(&self, name: &str) -> bool {
+        self.services.iter().any(|service| {
+            let stored = self.registry.service(&service.name).expect("registered");
+            service.name.as_str() == name
+                && matches!(service.fault, Some(Fault::OldReleaseBreaks(_)))
+                && stored.weight(&"v1".parse().expect("a name")) == 0
+        })
+    }
+
     /// Returns the sum of all services' error rates.
     pub(super) fn failures(&self) -> f64 {
         self.releases(&self.registry)
