@@ -108,11 +108,11 @@ impl StatusReport {
     }
 }
 
-/// Renders a rollout's summary, followed by the command that shows its details.
-fn rollout_line(indent: &str, rollout: &Rollout) -> String {
+/// Renders `summary`, followed by the command that shows the rollout's details.
+fn rollout_line(indent: &str, rollout: &Rollout, summary: &str) -> String {
     let label = format!("{indent}{}:", rollout::noun(rollout));
     let style = rollout::style(rollout);
-    let text = format!("{}. See", rollout::summary(rollout));
+    let text = format!("{summary}. See");
     let command = format!("trimtab rollout status {}", rollout::service(rollout));
     with_command(&label, style, &text, &command)
 }

@@ -44,9 +44,9 @@ pub(super) struct Facts {
     pub(super) acks: Acks,
     pub(super) load: ClusterLoad,
     pub(super) replica_alarms: AlarmsResponse,
-    /// The live rollout with the leader's latest analysis. Only set when describing a single
-    /// service.
-    pub(super) live_rollout: Option<Rollout>,
+    /// The rollout under analysis, with the leader's latest results. Only set when describing a
+    /// single service.
+    pub(super) analyzed_rollout: Option<Rollout>,
 }
 
 pub(super) struct ServiceFacts {

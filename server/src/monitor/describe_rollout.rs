@@ -141,15 +141,8 @@ fn explain_state(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Roll
         State::Completed
             if rollout.can_step_back && waits_for.cause() != v1::RolloutCause::None =>
         {
-            // If the causes match, `message` was stored when the rollout was held, and is just an
-            // older version of `latest_message`.
-            if cause == waits_for.cause() {
-                return (cause, latest_message.clone());
-            }
-            (
-                waits_for.cause(),
-                format!("{message}. However, {latest_message}"),
-            )
+            // The bake's verdict would only bury the current problem.
+            (waits_for.cause(), latest_message.clone())
         }
         State::Completed if rollout.awaits_teardown => (
             cause,

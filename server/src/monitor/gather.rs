@@ -111,7 +111,7 @@ impl Monitor {
 
         Ok(DescribeResponse {
             possibly_stale: facts.possibly_stale,
-            rollout: facts.live_rollout.or(description.rollout),
+            rollout: facts.analyzed_rollout.or(description.rollout),
             ..description
         })
     }
@@ -248,7 +248,7 @@ impl Monitor {
             Scope::Page { after, .. } => (TablePeriod::Unspecified, after.is_empty()),
         };
         let first_revision = revisions.first().copied();
-        let ((callers, live_rollout), load, replica_alarms) = tokio::join!(
+        let ((callers, analyzed_rollout), load, replica_alarms) = tokio::join!(
             self.callers_and_rollout(&scope, &registry, &names, revisions),
             self.callers.poll_load(Some(&names), table, QUERY_TIMEOUT),
             other_replicas::collect(self, &names, with_certificates),
@@ -271,7 +271,7 @@ impl Monitor {
             acks,
             load: load.recent(),
             replica_alarms,
-            live_rollout,
+            analyzed_rollout,
         };
         Ok((facts, describe_lock))
     }
@@ -289,7 +289,7 @@ impl Monitor {
         match scope {
             Scope::One(name) => tokio::join!(
                 collector.collect(names),
-                self.describe_live_rollout(registry, name)
+                self.describe_analyzed_rollout(registry, name)
             ),
             Scope::Page { .. } => (collector.count(names, route_revisions).await, None),
         }

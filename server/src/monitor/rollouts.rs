@@ -128,17 +128,14 @@ impl Monitor {
         self.describe_rollouts(&registry, &listed, None).await
     }
 
-    /// Describes the service's live rollout, if any, including the leader's latest analysis.
-    pub(super) async fn describe_live_rollout(
+    /// Describes the service's rollout if it's under analysis, with the leader's latest results.
+    pub(super) async fn describe_analyzed_rollout(
         &self,
         registry: &Registry,
         service: &ServiceName,
     ) -> Option<v1::Rollout> {
-        let live = registry
-            .rollouts()
-            .under_analysis(service)
-            .filter(|rollout| rollout.is_live())?;
-        self.describe_rollouts(registry, &[live], Some(service))
+        let rollout = registry.rollouts().under_analysis(service)?;
+        self.describe_rollouts(registry, &[rollout], Some(service))
             .await
             .pop()
     }

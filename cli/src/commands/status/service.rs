@@ -5,13 +5,15 @@ use std::time::{Duration, SystemTime};
 
 use trimtab_admin::percent::Percent;
 use trimtab_proto::v1::{
-    DescribeResponse, DrainedInstance, GroupState, GroupStatus, InstanceDetail,
+    DescribeResponse, DrainedInstance, GroupState, GroupStatus, InstanceDetail, RolloutCause,
+    RolloutState,
 };
 use trimtab_registry::plural::pluralize;
 
 use super::{error_cell, rollout_line};
 use crate::output::format::{author, format_age, format_count, format_duration};
 use crate::output::instance::status_cell;
+use crate::output::rollout::{description, summary};
 use crate::output::route::route_line;
 use crate::output::table::{
     BAD, Cell, DIM, GOOD, NOTICE, PLACEHOLDER, PLAIN, Table, with_command, wrapped,
@@ -50,7 +52,11 @@ fn render_header(status: &DescribeResponse) -> String {
     }
 
     if let Some(rollout) = &status.rollout {
-        text.push_str(&rollout_line("", rollout));
+        // Say what a rollout is waiting for. If it's held, its alarm already gives the reason.
+        let is_waiting = rollout.state() == RolloutState::Progressing
+            || (rollout.can_step_back && rollout.cause() != RolloutCause::None);
+        let render = if is_waiting { description } else { summary };
+        text.push_str(&rollout_line("", rollout, &render(rollout)));
     }
     text.push_str(&render_caller_summary(status));
     text.push_str(&alarm::list(&status.alarms));
