@@ -196,8 +196,13 @@ impl Controller {
         let mut service = ServiceState {
             status,
             rollouts: list.rollouts,
-            route_age: Duration::ZERO,
+            ..ServiceState::default()
         };
+        let latest = service.rollouts.first();
+        if latest.is_some_and(|rollout| rollout.stepped_back_from_basis_points.is_some()) {
+            let history = self.admin.history(name, None).await.inspect_err(log).ok()?;
+            service.history = history.changes;
+        }
         if releases.pause.is_some() && service.has_all_traffic(&releases.new.group) {
             let history = self.admin.history(name, None).await.inspect_err(log).ok()?;
             let last_change = history.changes.iter().find(|change| change.after.is_some());

@@ -92,6 +92,32 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
     Some(event)
 }
 
+/// Returns an Event for each time that the latest rollout stepped back, oldest first.
+///
+/// This reads the history because a rollout's state doesn't show whether it reached its current
+/// step on the way down or on the way back up.
+pub(super) fn steps_back(service: &ServiceState) -> Vec<Event> {
+    let Some((rollout, canary)) = service.latest_rollout() else {
+        return Vec::new();
+    };
+
+    let events = service.history.iter().rev().filter_map(|change| {
+        let before = change.before.as_ref()?.weight(canary);
+        let after = change.after.as_ref()?.weight(canary);
+        if change.revision <= rollout.id || !(1..before).contains(&after) {
+            return None;
+        }
+
+        let share = Percent::from_basis_points(after);
+        let reason = &change.reason;
+        let message = format!("{canary} now receives {share} of traffic. The rollout {reason}");
+        let mut event = Event::warning("SteppedBack", message);
+        event.key += &format!(".{}", change.revision);
+        Some(event)
+    });
+    events.collect()
+}
+
 /// Returns an Event for a completed action, unless [`progress`] already covers it.
 pub(super) fn action_completed(
     action: &Action,

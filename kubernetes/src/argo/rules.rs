@@ -28,6 +28,7 @@ pub(super) fn decide(argo: &Releases, service: &ServiceState) -> Decision {
     }
 
     let mut events: Vec<Event> = events::progress(argo, service).into_iter().collect();
+    events.extend(events::steps_back(service));
     if let Err(error) = &argo.plan {
         events.push(events::invalid_plan(error));
     }

@@ -6,7 +6,7 @@ use serde_json::json;
 use trimtab_admin::rollout::Plan;
 use trimtab_proto::v1::{
     Alarm, GroupStatus, GroupWeight, Instance, InstanceDetail, InstanceOrigin, InstanceStatus,
-    Rollout, RolloutPlan, RolloutTarget, Route,
+    Rollout, RolloutPlan, RolloutTarget, Route, RouteChange,
 };
 
 use super::*;
@@ -144,6 +144,35 @@ fn bad_release_aborts_argo_and_only_a_new_pause_retries_it() {
     case.expect(Some(Action::AbortArgo), &["RolledBack"]);
     case.argo.pause = Some("a later pause".to_owned());
     case.expect(Some(Action::Start(Box::default())), &[]);
+}
+
+#[test]
+fn each_step_back_has_its_own_event() {
+    let mut case = at(50).with(RolloutState::Progressing);
+    // The first change predates the rollout, and the sixth climbs back up.
+    let shares = [25, 5, 100, 90, 50, 1, 50, 1];
+    let changes = (ID..)
+        .zip(shares.windows(2))
+        .map(|(revision, pair)| RouteChange {
+            revision,
+            before: at(pair[0]).service.status.route,
+            after: at(pair[1]).service.status.route,
+            reason: "stepped back: errors rose".to_owned(),
+            ..RouteChange::default()
+        });
+    case.service.history = changes.collect();
+    case.service.history.reverse();
+
+    let mut events = decide(&case.argo, &case.service).events;
+    events.retain(|event| event.reason == "SteppedBack");
+    let expected = [90, 50, 1, 1].map(|share| {
+        format!("new now receives {share}% of traffic. The rollout stepped back: errors rose")
+    });
+    assert!(
+        events.iter().map(|event| &event.message).eq(&expected),
+        "{events:?}"
+    );
+    assert_ne!(events[2].key, events[3].key);
 }
 
 #[test]
