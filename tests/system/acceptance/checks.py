@@ -4,13 +4,13 @@ import random
 import sys
 import threading
 import time
-from datetime import datetime
 from functools import partial
 from http.client import HTTPConnection
 from itertools import pairwise
 from pathlib import Path
 
-from fixture import NEW, OLD, free_addresses, require, share_of, until
+from fixture import NEW, OLD, free_addresses, require, seconds, share_of, until
+from recovery import CHECKS as RECOVERY_CHECKS
 from responses import flask_cors, random_names
 
 MINUTE = 60
@@ -28,10 +28,6 @@ def releases(fixture, old="", new="", client="crate", rate=100, latency="20ms"):
     fixture.serve(OLD, old, latency=latency)
     fixture.serve(NEW, new, latency=latency)
     fixture.call(client, rate)
-
-
-def seconds(timestamp):
-    return datetime.fromisoformat(timestamp.replace("Z", "+00:00")).timestamp()
 
 
 def await_shipped(fixture, limit):
@@ -403,6 +399,7 @@ CHECKS = {
     **{f"9-slow-machine-{client}": partial(slow_machine, client) for client in ("crate", "envoy")},
     "9-fails-one-tenant": fails_one_tenant,
     "9-ejection-in-outage": ejection_in_outage,
+    **RECOVERY_CHECKS,
     "responses-flask-cors": flask_cors,
     "responses-random-names": random_names,
 }

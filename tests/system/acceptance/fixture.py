@@ -7,6 +7,7 @@ import socket
 import subprocess
 import threading
 import time
+from datetime import datetime
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -32,6 +33,10 @@ def until(what, seconds, probe, interval=1.0):
         require(time.monotonic() < deadline, f"timed out after {seconds} s waiting for: {what}")
         time.sleep(interval)
     return result
+
+
+def seconds(timestamp):
+    return datetime.fromisoformat(timestamp.replace("Z", "+00:00")).timestamp()
 
 
 # Bound but not listening, so Linux won't reassign their ports and a server can still use them.
