@@ -10,6 +10,7 @@
 
 mod examples;
 mod outcome;
+mod recovery;
 mod script;
 mod service;
 mod traffic;
@@ -23,6 +24,7 @@ use trimtab_registry::rollout::Plan;
 
 use self::outcome::{Outcome, run_plan};
 use self::service::{Effect, Fault, FaultLocation, Service};
+use self::traffic::SLOW_HARM;
 use crate::registry::bake_for;
 
 const PAGE: &str = concat!(
@@ -70,9 +72,10 @@ const ROWS: &[Row] = {
         Row("Initial error rate of 30% or more: median requests harmed", |rollout| rollout.has_error_rate(0.3..2.0), Median(|outcome| Some(outcome.avoidable_harm))),
         Row("Initial error rate of 2% to 30%: ships", |rollout| rollout.has_error_rate(0.02..0.3), Fraction(Outcome::has_shipped)),
         Row("Slow from the start, steadily or in bursts: ships", Rollout::is_slow, Fraction(Outcome::has_shipped)),
+        Row("Steadily slow from the start: median slow requests", |rollout| rollout.is_slow() && !rollout.is_slow_in_bursts(), Median(|outcome| Some(outcome.avoidable_harm / SLOW_HARM))),
         Row("Slow from the start, only in bursts: ships", Rollout::is_slow_in_bursts, Fraction(Outcome::has_shipped)),
-        Row("Overloads a shared dependency: keeps all traffic", Rollout::overloads_dependency, Fraction(|outcome| outcome.summary.shares.last() == Some(&100))),
-        Row("Release goes bad later: keeps all traffic", Rollout::breaks_later, Fraction(|outcome| outcome.summary.shares.last() == Some(&100))),
+        Row("Overloads a shared dependency: still doing harm", Rollout::overloads_dependency, Fraction(|outcome| outcome.is_still_harmful)),
+        Row("Release goes bad later: still doing harm", Rollout::breaks_later, Fraction(|outcome| outcome.is_still_harmful)),
         Row("The old release breaks: the new one ships", Rollout::has_broken_control, Fraction(Outcome::has_shipped)),
     ]
 };
@@ -111,7 +114,7 @@ impl Rollout {
             Effect::Errors { fraction, .. } => {
                 fractions.contains(&(fraction * fault.seconds / 60.0))
             }
-            Effect::Slowdown(_) => false,
+            _ => false,
         })
     }
 
@@ -202,12 +205,16 @@ fn compare_with_docs(head: &str, table: &str) {
     }
 }
 
+fn seeds_from_env() -> Range<u64> {
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let first = number("TRIMTAB_SIM_FIRST", 0);
+    first..first + number("TRIMTAB_SIM_SEEDS", 100)
+}
+
 #[test]
 #[ignore = "run manually when tuning canary analysis"]
 fn print_each_rollout() {
-    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let first = number("TRIMTAB_SIM_FIRST", 0);
-    let seeds = first..first + number("TRIMTAB_SIM_SEEDS", 100);
+    let seeds = seeds_from_env();
     let rollouts = run_all(seeds.clone(), &Plan::default());
     let scripts = run_all(seeds, &bake_for(600));
 

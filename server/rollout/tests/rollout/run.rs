@@ -78,6 +78,8 @@ impl Run {
                 totals: Some(RequestTotals {
                     requests: sum.requests,
                     errors: sum.errors,
+                    client_errors: sum.client_errors,
+                    redirects: sum.redirects,
                     latency_micros: sum.latency_total.as_micros() as u64,
                     latency_buckets: sum
                         .latencies

@@ -23,6 +23,8 @@ fn service(requests_per_second: f64) -> Service {
         autoscaler: Autoscaler::Never,
         peak: None,
         fault: None,
+        faults_after_shipping: Vec::new(),
+        has_ejection: false,
         minutes_before: 60,
         if_no_data: IfNoData::Hold,
         slow_requests: 0.0,
@@ -31,12 +33,7 @@ fn service(requests_per_second: f64) -> Service {
 
 /// Returns a continuous fault that starts `minute` minutes into the rollout.
 fn fault(location: FaultLocation, effect: Effect, minute: f64) -> Option<Fault> {
-    Some(Fault {
-        location,
-        effect,
-        seconds: 60.0,
-        minutes: minute..f64::INFINITY,
-    })
+    Some(Fault::continuous(location, effect, minute..f64::INFINITY))
 }
 
 fn errors(fraction: f64) -> Effect {

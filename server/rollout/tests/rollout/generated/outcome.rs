@@ -10,15 +10,27 @@ use crate::run::{Moment, Run, Summary};
 /// How long each rollout is simulated. One that's still progressing gets up to three hours.
 const MINUTES: f64 = 60.0;
 
+/// How long the simulation continues after a release ships, at a minimum.
+const MINUTES_AFTER_SHIPPING: f64 = 40.0;
+
+/// The harm has only stopped if there was none for this long before the simulation ended.
+const HARMLESS_MINUTES: f64 = 5.0;
+
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) is_script: bool,
     pub(crate) summary: Summary,
     /// The minute of a step back or rollback that made things much worse and wasn't undone in time.
     pub(crate) harmful_move: Option<f64>,
-    /// Expected number of extra requests harmed in the first hour, compared with sending all
-    /// traffic to the better release.
+    /// Expected number of extra requests harmed, compared with sending all traffic to the better
+    /// release.
     pub(crate) avoidable_harm: f64,
+    /// The avoidable harm since the release shipped, in seconds of a full outage.
+    pub(crate) outage_seconds: f64,
+    /// Whether the traffic split was still causing avoidable harm at the end.
+    pub(crate) is_still_harmful: bool,
+    /// Minutes from shipping until the old release next had most of the traffic.
+    pub(crate) back_after: Option<f64>,
     /// Whether traffic exceeded 90% of one release's capacity before the canary shipped.
     pub(crate) was_overloaded: bool,
 }
@@ -46,11 +58,15 @@ pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
 
     let minutes_to_undo = (300.0 / service.requests_per_second / 60.0).max(5.0);
     let mut suspect_moves: Vec<HarmfulMove> = Vec::new();
+    let mut last_harmful_minute = f64::NEG_INFINITY;
     let mut outcome = Outcome {
         is_script: run.log.rollout().is_bake(),
         summary: run.summary(),
         harmful_move: None,
         avoidable_harm: 0.0,
+        outage_seconds: 0.0,
+        is_still_harmful: false,
+        back_after: None,
         was_overloaded: false,
     };
 
@@ -58,9 +74,14 @@ pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
         let at = run.moment();
         let rollout = run.log.rollout();
         let is_in_progress = rollout.state == State::Progressing && at.minute < 3.0 * MINUTES;
-        if at.minute >= MINUTES && !is_in_progress && suspect_moves.is_empty() {
+        let has_just_shipped = at
+            .shipped_for
+            .is_some_and(|minutes| minutes < MINUTES_AFTER_SHIPPING);
+        if at.minute >= MINUTES && !is_in_progress && !has_just_shipped && suspect_moves.is_empty()
+        {
             return Outcome {
                 summary: run.summary(),
+                is_still_harmful: last_harmful_minute > at.minute - HARMLESS_MINUTES,
                 ..outcome
             };
         }
@@ -93,9 +114,17 @@ pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
         }
 
         let rate = service.rate_at(at.minute);
-        if at.minute < MINUTES {
-            let avoidable = harm(at.share) - harm(0.0).min(harm(1.0));
-            outcome.avoidable_harm += avoidable.max(0.0) * rate * INTERVAL_SECONDS;
+        let (actual_harm, least_harm) = (harm(at.share), harm(0.0).min(harm(1.0)));
+        let avoidable_seconds = (actual_harm - least_harm).max(0.0) * INTERVAL_SECONDS;
+        outcome.avoidable_harm += avoidable_seconds * rate;
+        if is_much_higher(actual_harm, least_harm) {
+            last_harmful_minute = at.minute;
+        }
+        if at.shipped_for.is_some() {
+            outcome.outage_seconds += avoidable_seconds;
+            if at.share < 0.5 {
+                outcome.back_after = outcome.back_after.or(at.shipped_for);
+            }
         }
         outcome.was_overloaded |= at.shipped_for.is_none()
             && rollout.is_live()

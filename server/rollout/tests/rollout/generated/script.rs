@@ -15,13 +15,15 @@ pub(super) const TABLE_HEADER: &str =
 const ROWS: &[Row] = &[
     Row("A step back or rollback does lasting harm", |_| true, Fraction(|outcome| outcome.harmful_move.is_some())),
     Row("Nothing is broken, but the job is held", Rollout::is_fault_free, Fraction(is_job_held)),
+    Row("The same, below 1 req/s", |run| run.is_fault_free() && run.service.requests_per_second < 1.0, Fraction(is_job_held)),
     Row("The same, at 1 req/s or more", |run| run.is_fault_free() && run.service.requests_per_second >= 1.0, Fraction(is_job_held)),
     Row("A healthy release is rolled back, whatever else is broken", Rollout::has_healthy_release, Fraction(Outcome::is_rolled_back)),
     Row("Error rate of 30% or more: reaches 100%", |run| run.has_error_rate(0.3..2.0), Fraction(Outcome::has_shipped)),
     Row("Error rate of 30% or more: median requests harmed", |run| run.has_error_rate(0.3..2.0), Median(|outcome| Some(outcome.avoidable_harm))),
     Row("Error rate of 2% to 30%: reaches 100%", |run| run.has_error_rate(0.02..0.3), Fraction(Outcome::has_shipped)),
     Row("Slow release: reaches 100%", Rollout::is_slow, Fraction(Outcome::has_shipped)),
-    Row("Release goes bad later: keeps all traffic", Rollout::breaks_later, Fraction(|outcome| outcome.summary.shares.last() == Some(&100))),
+    Row("Overloads a shared dependency: still doing harm", Rollout::overloads_dependency, Fraction(|outcome| outcome.is_still_harmful)),
+    Row("Release goes bad later: still doing harm", Rollout::breaks_later, Fraction(|outcome| outcome.is_still_harmful)),
     Row("The old release breaks: the new one reaches 100%", Rollout::has_broken_control, Fraction(Outcome::has_shipped)),
 ];
 

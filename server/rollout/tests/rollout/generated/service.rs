@@ -9,6 +9,8 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use trimtab_registry::rollout::IfNoData;
 
+use crate::run::Moment;
+
 #[derive(Clone, Debug)]
 pub(crate) struct Service {
     pub(crate) requests_per_second: f64,
@@ -32,6 +34,10 @@ pub(crate) struct Service {
     pub(crate) autoscaler: Autoscaler,
     pub(crate) peak: Option<Peak>,
     pub(crate) fault: Option<Fault>,
+    /// Faults that are timed from the moment the canary ships, instead of the rollout's start.
+    pub(crate) faults_after_shipping: Vec<Fault>,
+    /// Whether callers eject an instance that fails every request while its peers don't.
+    pub(crate) has_ejection: bool,
     /// How much traffic history the registry has when the rollout starts.
     pub(crate) minutes_before: u64,
     pub(crate) if_no_data: IfNoData,
@@ -60,7 +66,7 @@ pub(crate) struct Fault {
     pub(crate) effect: Effect,
     /// Seconds per minute that the fault is active, or 60 if it's continuous.
     pub(crate) seconds: f64,
-    /// When the fault is present, relative to the start of the rollout.
+    /// When the fault is present.
     pub(crate) minutes: Range<f64>,
 }
 
@@ -85,6 +91,13 @@ pub(crate) enum Effect {
     Errors { fraction: f64, status: u16 },
     /// Multiplies every request's latency by this factor.
     Slowdown(f64),
+    /// This fraction of requests hang until the caller's timeout.
+    Timeouts(f64),
+    /// Each instance can only carry this fraction of its normal full load, and returns `status` for
+    /// the excess.
+    Overload { fraction: f64, status: u16 },
+    /// Outsiders request missing pages, adding this fraction of the normal traffic.
+    Scanner(f64),
 }
 
 impl Service {
@@ -117,6 +130,8 @@ impl Service {
                 IfNoData::Continue
             },
             slow_requests: f64::from(random.random_bool(0.1)) * random.random_range(0.01..0.1),
+            faults_after_shipping: Vec::new(),
+            has_ejection: false,
         }
     }
 
@@ -124,6 +139,19 @@ impl Service {
     /// service.
     pub(crate) fn capacity(&self) -> f64 {
         (self.requests_per_second / self.instances as f64 / self.utilization).max(1.0)
+    }
+
+    /// Returns the faults that are present at a moment, whether or not they're between bursts.
+    pub(crate) fn faults_at(&self, at: Moment) -> impl Iterator<Item = &Fault> {
+        let during_rollout = self
+            .fault
+            .iter()
+            .filter(move |fault| fault.minutes.contains(&at.minute));
+        let after_shipping = self.faults_after_shipping.iter().filter(move |fault| {
+            at.shipped_for
+                .is_some_and(|minutes| fault.minutes.contains(&minutes))
+        });
+        during_rollout.chain(after_shipping)
     }
 
     pub(crate) fn rate_at(&self, minute: f64) -> f64 {
@@ -144,7 +172,28 @@ impl Peak {
     }
 }
 
+impl FaultLocation {
+    pub(crate) fn includes(self, is_canary: bool, machine: usize, share: f64) -> bool {
+        match self {
+            Self::Canary => is_canary,
+            Self::Control => !is_canary,
+            Self::Machine { is_canary: release } => release == is_canary && machine == 0,
+            Self::Dependency { from_share } => share >= from_share,
+        }
+    }
+}
+
 impl Fault {
+    /// Returns a fault that's active throughout `minutes`.
+    pub(crate) fn continuous(location: FaultLocation, effect: Effect, minutes: Range<f64>) -> Self {
+        Self {
+            location,
+            effect,
+            seconds: 60.0,
+            minutes,
+        }
+    }
+
     fn draw(random: &mut SmallRng) -> Self {
         let location = match random.random_range(0..100) {
             0..45 => FaultLocation::Canary,

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
+use trimtab_load::load::Load;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::table::{Row, Sums};
 use trimtab_proto::requests::Status;
 use trimtab_registry::instance::Instance;
 
-use super::service::{Autoscaler, Effect, FaultLocation, Service};
+use super::service::{Autoscaler, Effect, Fault, FaultLocation, Service};
 use crate::cases::{MEDIAN_MS, normal};
 use crate::registry::Log;
 use crate::releases::count;
@@ -19,7 +20,7 @@ use crate::run::Moment;
 pub(super) const INTERVAL_SECONDS: f64 = 5.0;
 
 /// Harm from a request that takes at least twice as long as normal, where a failure counts as 1.
-const SLOW_HARM: f64 = 0.1;
+pub(super) const SLOW_HARM: f64 = 0.1;
 
 /// Maximum latency samples per instance, status and interval. This speeds up the simulation, but
 /// makes a busy service's latency noisier than in reality.
@@ -27,6 +28,13 @@ const DRAWS_MAX: u64 = 16;
 
 /// The median latency of a service's slow requests.
 const SLOW_MEDIAN_MS: f64 = 3_000.0;
+
+/// How long callers wait for a request that hangs, and the status that they then report.
+const TIMEOUT_MS: f64 = 30_000.0;
+const TIMEOUT_STATUS: u16 = 504;
+
+/// The fraction of its normal traffic that an ejected machine receives between ejections.
+const EJECTED_LOAD: f64 = 0.05;
 
 /// Autoscaler delays: five minutes to scale down, as in Kubernetes, and two to scale up.
 const SCALE_DOWN_INTERVALS: usize = 60;
@@ -53,6 +61,8 @@ struct Release {
     /// Other in-flight requests, by the interval in which they complete. They stay with this
     /// release when traffic shifts.
     pending_requests: BTreeMap<i64, Vec<(Instance, Row)>>,
+    /// How many of those were waiting to time out at the end of the last interval.
+    hung_requests: u64,
 }
 
 struct Machine {
@@ -62,11 +72,13 @@ struct Machine {
 
 /// How an instance currently responds to requests.
 struct Behavior {
-    /// Fraction of requests that fail.
-    error_rate: f64,
-    /// Fraction of the remaining requests that incorrectly return 404.
-    not_found: f64,
+    /// The statuses that are returned by mistake, each with its fraction of requests.
+    faults: Vec<(u16, f64)>,
+    /// Fraction of requests that are served correctly.
+    served: f64,
     slowdown: f64,
+    /// Additional requests for missing pages, as a fraction of the others.
+    scans: f64,
 }
 
 impl<'a> Traffic<'a> {
@@ -82,6 +94,7 @@ impl<'a> Traffic<'a> {
             streams: BTreeMap::new(),
             open_streams: 0,
             pending_requests: BTreeMap::new(),
+            hung_requests: 0,
         });
         for warm in &mut releases[0].machines {
             warm.requests = 10_000;
@@ -107,8 +120,8 @@ impl<'a> Traffic<'a> {
         for release in &self.releases {
             for machine in 0..release.machines.len() {
                 let harm = |is_active| self.behavior(release, machine, at, is_active).harm();
-                harmed +=
-                    self.load(release, at) * (active * harm(true) + (1.0 - active) * harm(false));
+                harmed += self.machine_load(release, machine, at)
+                    * (active * harm(true) + (1.0 - active) * harm(false));
             }
         }
         harmed / self.service.rate_at(at.minute)
@@ -132,37 +145,56 @@ impl<'a> Traffic<'a> {
         (heavy + others) * self.service.rate_at(at.minute) / release.machines.len() as f64
     }
 
+    /// Returns a machine's load in req/s, once callers have moved away from an ejected machine.
+    fn machine_load(&self, release: &Release, machine: usize, at: Moment) -> f64 {
+        let is_ejected = |fault: &Fault| {
+            matches!(fault.effect, Effect::Errors { fraction: 1.0, .. })
+                && matches!(fault.location, FaultLocation::Machine { is_canary } if is_canary == release.is_canary)
+        };
+        let load = self.load(release, at);
+        let peers = release.machines.len() as f64 - 1.0;
+        if !self.service.has_ejection || peers == 0.0 || !self.service.faults_at(at).any(is_ejected)
+        {
+            load
+        } else if machine == 0 {
+            load * EJECTED_LOAD
+        } else {
+            load * (1.0 + (1.0 - EJECTED_LOAD) / peers)
+        }
+    }
+
     /// Returns how a machine responds, either during a fault's burst (`is_active`) or between
     /// bursts.
     fn behavior(&self, release: &Release, machine: usize, at: Moment, is_active: bool) -> Behavior {
         // Requests queue as an instance nears capacity, and any excess is rejected.
+        let service = self.service;
         let speed = release.machines[machine].speed;
-        let utilization = self.load(release, at) / (self.service.capacity() * speed);
+        let load = self.machine_load(release, machine, at);
+        let utilization = load / (service.capacity() * speed);
         let mut behavior = Behavior {
-            error_rate: 1.0 - (1.0 - self.service.errors) / utilization.max(1.0),
-            not_found: 0.0,
+            faults: Vec::new(),
+            served: 1.0,
             slowdown: 1.0 / speed / (1.0 - utilization.min(0.97).powi(3)),
+            scans: 0.0,
         };
+        behavior.fail(1.0 - (1.0 - service.errors) / utilization.max(1.0), 500);
 
-        let Some(fault) = &self.service.fault else {
-            return behavior;
-        };
-        let is_affected = match fault.location {
-            FaultLocation::Canary => release.is_canary,
-            FaultLocation::Control => !release.is_canary,
-            FaultLocation::Machine { is_canary } => release.is_canary == is_canary && machine == 0,
-            FaultLocation::Dependency { from_share } => at.share >= from_share,
-        };
-        if is_affected && is_active && fault.minutes.contains(&at.minute) {
+        let faults = service.faults_at(at).filter(|fault| {
+            (is_active || fault.seconds == 60.0)
+                && fault
+                    .location
+                    .includes(release.is_canary, machine, at.share)
+        });
+        for fault in faults {
             match fault.effect {
-                Effect::Errors {
-                    fraction,
-                    status: 404,
-                } => behavior.not_found = fraction,
-                Effect::Errors { fraction, .. } => {
-                    behavior.error_rate += (1.0 - behavior.error_rate) * fraction
-                }
+                Effect::Errors { fraction, status } => behavior.fail(fraction, status),
                 Effect::Slowdown(factor) => behavior.slowdown *= factor,
+                Effect::Timeouts(fraction) => behavior.fail(fraction, TIMEOUT_STATUS),
+                Effect::Overload { fraction, status } => {
+                    let limit = fraction * service.requests_per_second / service.instances as f64;
+                    behavior.fail(1.0 - limit / load.max(limit), status);
+                }
+                Effect::Scanner(fraction) => behavior.scans += fraction,
             }
         }
         behavior
@@ -204,6 +236,13 @@ impl<'a> Traffic<'a> {
             }
             self.releases[side].report(&mut load, now);
         }
+
+        // Unless traffic is split, callers only name the instance for failed requests.
+        if at.share == 1.0 {
+            for instance in load.instances.values_mut().flat_map(BTreeMap::values_mut) {
+                *instance = Load::from_status(Status::ERROR, instance.errors);
+            }
+        }
         load
     }
 
@@ -217,28 +256,25 @@ impl<'a> Traffic<'a> {
         seconds: f64,
     ) -> Vec<Row> {
         let release = &self.releases[side];
-        let expected = self.load(release, at) * seconds;
+        let expected = self.machine_load(release, machine, at) * seconds;
         if expected == 0.0 {
             return Vec::new();
         }
 
         let behavior = self.behavior(release, machine, at, is_active);
         let [heavy, others] = self.fractions(release, at.share);
-        let served = (1.0 - behavior.error_rate) * (1.0 - behavior.not_found);
-        let ok = served * (1.0 - self.service.redirects);
+        let ok = behavior.served * (1.0 - self.service.redirects);
         let slow = self.service.slow_requests;
-        let not_found = (1.0 - behavior.error_rate) * behavior.not_found;
-        let statuses = [
+        let redirects = behavior.served * self.service.redirects;
+        let mut statuses = vec![
             (Status::OK, ok * (1.0 - slow), MEDIAN_MS),
             (Status::OK, ok * slow, SLOW_MEDIAN_MS),
-            (
-                Status::http(302),
-                served * self.service.redirects,
-                MEDIAN_MS,
-            ),
-            (Status::http(404), not_found, MEDIAN_MS),
-            (Status::http(500), behavior.error_rate, MEDIAN_MS),
+            (Status::http(302), redirects, MEDIAN_MS),
+            (Status::http(404), behavior.scans, MEDIAN_MS),
         ];
+        for (status, fraction) in behavior.faults {
+            statuses.push((Status::http(status), fraction, MEDIAN_MS));
+        }
 
         let machine = &mut self.releases[side].machines[machine];
         let mut rows = Vec::new();
@@ -248,10 +284,14 @@ impl<'a> Traffic<'a> {
             while left > 0 {
                 let fails_cold = Some(machine.requests) < self.service.cold_start_failures;
                 let requests = if fails_cold { 1 } else { batch.min(left) };
-                let ms = median_ms
-                    * behavior.slowdown
-                    * machine.cold_start_factor(self.service)
-                    * (0.5 * normal(&mut self.random)).exp();
+                let ms = if status == Status::http(TIMEOUT_STATUS) {
+                    TIMEOUT_MS
+                } else {
+                    median_ms
+                        * behavior.slowdown
+                        * machine.cold_start_factor(self.service)
+                        * (0.5 * normal(&mut self.random)).exp()
+                };
                 let is_heavy = self.random.random_bool(heavy / (heavy + others));
                 let set = if is_heavy {
                     0
@@ -356,9 +396,18 @@ impl Release {
             count(load, &instance, "GET /events", row);
         }
 
+        let pending = self.pending_requests.values().flatten();
+        let hung: u64 = pending
+            .filter(|(_, row)| row.status == Status::http(TIMEOUT_STATUS))
+            .map(|(_, row)| row.sums.requests)
+            .sum();
+        // Callers sample their in-flight requests throughout the interval.
+        let mean_hung = (std::mem::replace(&mut self.hung_requests, hung) + hung) as f64 / 2.0;
+
+        let open = self.open_streams as f64 + mean_hung;
         let group = load.groups.entry(self.group.parse().ok()).or_default();
-        group.time_in_flight = Duration::from_secs_f64(INTERVAL_SECONDS * self.open_streams as f64)
-            + group.latency_total;
+        group.time_in_flight =
+            Duration::from_secs_f64(INTERVAL_SECONDS * open) + group.latency_total;
     }
 }
 
@@ -380,9 +429,14 @@ impl Machine {
 }
 
 impl Behavior {
+    /// Returns `status` for `fraction` of the requests that would otherwise be served.
+    fn fail(&mut self, fraction: f64, status: u16) {
+        self.faults.push((status, self.served * fraction));
+        self.served *= 1.0 - fraction;
+    }
+
     fn harm(&self) -> f64 {
-        let served = (1.0 - self.error_rate) * (1.0 - self.not_found);
-        1.0 - served + served * SLOW_HARM * f64::from(self.slowdown >= 2.0)
+        1.0 - self.served + self.served * SLOW_HARM * f64::from(self.slowdown >= 2.0)
     }
 }
 

@@ -1,0 +1,329 @@
+//! Measures recovery from incidents that start after a healthy release has shipped.
+//!
+//! Each scene is played on generated services, half of them deployed by a rollout and half by the
+//! script. To print every run and the summary table, optionally for a single scene or at other
+//! request rates:
+//!
+//! ```sh
+//! TRIMTAB_SIM_FIRST=0 TRIMTAB_SIM_SEEDS=100 TRIMTAB_SIM_SCENE='hangs' TRIMTAB_SIM_RATES=0.3..3 \
+//!     cargo test --release -p trimtab-rollout -- --ignored --nocapture recovery::print
+//! ```
+
+use std::ops::Range;
+
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
+use trimtab_load::summary::median;
+use trimtab_registry::rollout::Plan;
+
+use super::outcome::{Outcome, run_plan};
+use super::service::FaultLocation::{Canary, Control, Dependency, Machine};
+use super::service::{Autoscaler, Effect, Fault, FaultLocation, Service};
+use super::{compare_with_docs, seeds_from_env};
+use crate::registry::bake_for;
+
+const TABLE_HEADER: &str = "| Scene | Most traffic back after (median) | Stepped back | Held | \
+    Rolled back | Median harm | Worst harm | Still doing harm |\n|---|--:|--:|--:|--:|--:|--:|--:|\n";
+
+/// Held-out seeds for the published table.
+const DOCS_FIRST_SEED: u64 = 2_000_000;
+const DOCS_SERVICES: usize = 100;
+
+const RATES: Range<f64> = 3.0..f64::INFINITY;
+
+/// When incidents start, in minutes after shipping. An autoscaler has shrunk the old release by
+/// then.
+const START: f64 = 7.0;
+
+const SHARED: FaultLocation = Dependency { from_share: 0.0 };
+
+/// A label, and a function that adds the scene's faults to a healthy service.
+struct Scene(&'static str, fn(&mut Service, &mut SmallRng));
+
+const FAILS_EVERYTHING: Scene = Scene("Fails every request", |service, _| {
+    add(service, Canary, errors(1.0));
+});
+const FAILS_HALF: Scene = Scene("Fails half", |service, _| add(service, Canary, errors(0.5)));
+const FAILS_A_TENTH: Scene = Scene("Fails 10%", |service, _| add(service, Canary, errors(0.1)));
+const HANGS: Scene = Scene("Hangs, with a 30 s timeout", |service, _| {
+    add(service, Canary, Effect::Timeouts(1.0));
+});
+const SLOW: Scene = Scene("Is 5 times as slow", |service, _| {
+    add(service, Canary, Effect::Slowdown(5.0));
+});
+const NOT_FOUND: Scene = Scene("Returns 404 for a third", |service, _| {
+    let effect = Effect::Errors {
+        fraction: 1.0 / 3.0,
+        status: 404,
+    };
+    add(service, Canary, effect);
+});
+const SHEDS_LOAD: Scene = Scene("Returns 429 beyond two-thirds of the load", |service, _| {
+    let effect = Effect::Overload {
+        fraction: 2.0 / 3.0,
+        status: 429,
+    };
+    add(service, Canary, effect);
+});
+const EJECTION: Scene = Scene(
+    "One of two instances is ejected, and the other fails 40%",
+    |service, _| {
+        service.instances = 2;
+        service.utilization /= 2.0;
+        service.has_ejection = true;
+        add(service, Machine { is_canary: true }, errors(1.0));
+        add(service, Canary, errors(0.4));
+    },
+);
+const BAD_MACHINE: Scene = Scene(
+    "One instance fails everything, and isn't ejected",
+    |service, _| {
+        service.instances = service.instances.max(3);
+        add(service, Machine { is_canary: true }, errors(1.0));
+    },
+);
+const OVERLOADS_DEPENDENCY: Scene = Scene("Overloads a shared dependency", |service, random| {
+    let from_share = random.random_range(0.1..1.0);
+    let fraction = random.random_range(0.05..0.6);
+    add(service, Dependency { from_share }, errors(fraction));
+});
+const OLD_IS_DEAD: Scene = Scene("Fails half, and the old release is dead", |service, _| {
+    add(service, Canary, errors(0.5));
+    add(service, Control, errors(1.0));
+});
+const OLD_HANGS: Scene = Scene("Fails half, and the old release hangs", |service, _| {
+    add(service, Canary, errors(0.5));
+    add(service, Control, Effect::Timeouts(1.0));
+});
+const OLD_IS_WEAK: Scene = Scene(
+    "Fails 30%, and the old release can only carry 30-60%",
+    |service, random| {
+        add(service, Canary, errors(0.3));
+        add(service, Control, overload(random.random_range(0.3..0.6)));
+    },
+);
+const OLD_HAS_SHRUNK: Scene = Scene(
+    "Fails every request, and the old release has shrunk",
+    |service, _| {
+        service.autoscaler = Autoscaler::AfterShipping;
+        add(service, Canary, errors(1.0));
+    },
+);
+const HEALTHY: Scene = Scene("Healthy", |_, _| {});
+const SCANNER: Scene = Scene("Healthy, and a scanner adds 404s", |service, random| {
+    add(
+        service,
+        SHARED,
+        Effect::Scanner(random.random_range(0.05..1.0)),
+    );
+});
+const SHARED_OUTAGE: Scene = Scene(
+    "Healthy, in a shared outage of 2-10 min",
+    |service, random| {
+        let effect = errors(random.random_range(0.1..1.3_f64).min(1.0));
+        add_outage(service, effect, START, random.random_range(2.0..10.0));
+    },
+);
+const SHARED_TIMEOUTS: Scene = Scene(
+    "Healthy, in shared timeouts for 0.5-5 min",
+    add_shared_timeouts,
+);
+const TIMEOUTS_AND_WEAK: Scene = Scene(
+    "The same, and the old release can only carry 30-90%",
+    |service, random| {
+        add_shared_timeouts(service, random);
+        add(service, Control, overload(random.random_range(0.3..0.9)));
+    },
+);
+const OUTAGE_AND_DEAD: Scene = Scene(
+    "Healthy, in a shared outage, and the old release is dead",
+    |service, random| {
+        SHARED_OUTAGE.1(service, random);
+        add(service, Control, errors(1.0));
+    },
+);
+const SHORT_OUTAGE: Scene = Scene("Healthy, in one outage of 10-45 s", |service, random| {
+    add_short_outages(service, random, 1);
+});
+const SHORT_OUTAGES: Scene = Scene("Healthy, in three such outages", |service, random| {
+    add_short_outages(service, random, 3);
+});
+
+const SCENES: [Scene; 22] = [
+    FAILS_EVERYTHING,
+    FAILS_HALF,
+    FAILS_A_TENTH,
+    HANGS,
+    SLOW,
+    NOT_FOUND,
+    SHEDS_LOAD,
+    EJECTION,
+    BAD_MACHINE,
+    OVERLOADS_DEPENDENCY,
+    OLD_IS_DEAD,
+    OLD_HANGS,
+    OLD_IS_WEAK,
+    OLD_HAS_SHRUNK,
+    HEALTHY,
+    SCANNER,
+    SHARED_OUTAGE,
+    SHARED_TIMEOUTS,
+    TIMEOUTS_AND_WEAK,
+    OUTAGE_AND_DEAD,
+    SHORT_OUTAGE,
+    SHORT_OUTAGES,
+];
+
+fn errors(fraction: f64) -> Effect {
+    Effect::Errors {
+        fraction,
+        status: 500,
+    }
+}
+
+fn overload(fraction: f64) -> Effect {
+    Effect::Overload {
+        fraction,
+        status: 503,
+    }
+}
+
+/// Adds a fault that never ends.
+fn add(service: &mut Service, location: FaultLocation, effect: Effect) {
+    let fault = Fault::continuous(location, effect, START..f64::INFINITY);
+    service.faults_after_shipping.push(fault);
+}
+
+fn add_outage(service: &mut Service, effect: Effect, start: f64, minutes: f64) {
+    let fault = Fault::continuous(SHARED, effect, start..start + minutes);
+    service.faults_after_shipping.push(fault);
+}
+
+fn add_shared_timeouts(service: &mut Service, random: &mut SmallRng) {
+    let effect = Effect::Timeouts(random.random_range(0.1..1.6_f64).min(1.0));
+    add_outage(service, effect, START, random.random_range(0.5..5.0));
+}
+
+/// Adds outages far enough apart for the rollout to return to 100% between them.
+fn add_short_outages(service: &mut Service, random: &mut SmallRng, count: u32) {
+    for number in 0..count {
+        let start = START + 7.0 * f64::from(number);
+        add_outage(
+            service,
+            errors(1.0),
+            start,
+            random.random_range(10.0..45.0) / 60.0,
+        );
+    }
+}
+
+/// Returns the deploy for a seed: even seeds use a rollout, and odd ones the script.
+fn plan(seed: u64) -> Plan {
+    if seed.is_multiple_of(2) {
+        Plan::default()
+    } else {
+        bake_for(600)
+    }
+}
+
+/// Returns the first `count` healthy services from `first_seed` that ship without a hold.
+///
+/// They have no traffic peaks or autoscalers, so the scene is the only thing that goes wrong.
+fn healthy_services(first_seed: u64, count: usize, rates: &Range<f64>) -> Vec<(u64, Service)> {
+    let services = (first_seed..first_seed + 100 * count as u64).map(|seed| {
+        let service = Service {
+            fault: None,
+            peak: None,
+            autoscaler: Autoscaler::Never,
+            ..Service::draw(seed)
+        };
+        (seed, service)
+    });
+    services
+        .filter(|(_, service)| rates.contains(&service.requests_per_second))
+        .filter(|(seed, service)| {
+            run_plan(service, *seed, plan(*seed)).has_shipped_without_a_hold()
+        })
+        .take(count)
+        .collect()
+}
+
+impl Scene {
+    fn play(&self, services: &[(u64, Service)]) -> Vec<Outcome> {
+        let play_one = |(seed, service): &(u64, Service)| {
+            let mut service = service.clone();
+            self.1(
+                &mut service,
+                &mut SmallRng::seed_from_u64(seed.rotate_left(32)),
+            );
+            run_plan(&service, *seed, plan(*seed))
+        };
+        services.into_par_iter().map(play_one).collect()
+    }
+
+    fn table_row(&self, outcomes: &[Outcome]) -> String {
+        let count = |predicate: fn(&Outcome) -> bool| {
+            outcomes.iter().filter(|outcome| predicate(outcome)).count()
+        };
+        let back_after = median(outcomes.iter().map(seconds_until_back))
+            .filter(|seconds| seconds.is_finite())
+            .map_or("-".to_owned(), |seconds| format!("{seconds:.0} s"));
+        let harm = outcomes.iter().map(|outcome| outcome.outage_seconds);
+
+        format!(
+            "| {} | {back_after} | {} | {} | {} | {:.0} s | {:.0} s | {} |",
+            self.0,
+            count(|outcome| !shares_since_shipping(outcome).is_sorted()),
+            count(|outcome| outcome.summary.was_held()),
+            count(Outcome::is_rolled_back),
+            median(harm.clone()).unwrap(),
+            harm.fold(0.0, f64::max),
+            count(|outcome| outcome.is_still_harmful),
+        )
+    }
+}
+
+/// Returns the time from the start of the incident until the old release had most of the traffic.
+fn seconds_until_back(outcome: &Outcome) -> f64 {
+    outcome
+        .back_after
+        .map_or(f64::INFINITY, |minutes| (60.0 * (minutes - START)).round())
+}
+
+fn shares_since_shipping(outcome: &Outcome) -> &[u32] {
+    let shares = &outcome.summary.shares;
+    let shipped = shares.iter().position(|share| *share == 100);
+    &shares[shipped.unwrap()..]
+}
+
+/// Set `TRIMTAB_BLESS=1` to update the table.
+#[test]
+#[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
+fn docs_table_matches_the_scenes() {
+    let services = healthy_services(DOCS_FIRST_SEED, DOCS_SERVICES, &RATES);
+    let rows = SCENES.map(|scene| scene.table_row(&scene.play(&services)));
+    compare_with_docs(TABLE_HEADER, &rows.join("\n"));
+}
+
+#[test]
+#[ignore = "run manually when tuning canary analysis"]
+fn print_each_scene() {
+    let seeds = seeds_from_env();
+    let rates = std::env::var("TRIMTAB_SIM_RATES").map_or(RATES, |text| {
+        let (min, max) = text.split_once("..").unwrap();
+        min.parse().unwrap()..max.parse().unwrap()
+    });
+    let filter = std::env::var("TRIMTAB_SIM_SCENE").unwrap_or_default();
+    let services = healthy_services(seeds.start, seeds.clone().count(), &rates);
+
+    let mut table = TABLE_HEADER.to_owned();
+    for scene in SCENES.iter().filter(|scene| scene.0.contains(&filter)) {
+        let outcomes = scene.play(&services);
+        for ((seed, service), outcome) in services.iter().zip(&outcomes) {
+            println!("{}: {seed} {service:.3?} {outcome:?}", scene.0);
+        }
+        table += &(scene.table_row(&outcomes) + "\n");
+    }
+    println!("{table}");
+}
