@@ -1,7 +1,7 @@
 //! Detects when successful responses are replaced by client errors or redirects.
 //!
 //! Most client errors are caused by end users, so they only count against the service while
-//! successful traffic is below half its normal level.
+//! successful traffic is clearly below its normal level.
 
 use prost::Message;
 use trimtab_load::rate::Fault;
@@ -13,15 +13,16 @@ use crate::interval::{Interval, ReleaseTraffic};
 use crate::settings::Settings;
 use crate::sides::Side;
 use crate::statistics::tally::Tally;
-use crate::step::{DECAY, LONG_WINDOW};
+use crate::step::{DECAY, INTERVALS_PER_MINUTE, LONG_WINDOW};
 
-/// Minimum number of expected successes in a comparison, since a smaller count could halve by
-/// chance. At low traffic, several intervals are averaged to reach this number.
-const EXPECTED_SUCCESSES_MIN: f64 = 10.0;
+/// Successes have fallen once they're this far below normal. The required drop is closer to the
+/// maximum at low traffic, where a smaller one could be noise.
+const DROP_MIN: f64 = 0.2;
+const DROP_MAX: f64 = 0.5;
 
-/// Extra client errors count as replacing successes once they exceed this fraction of the normal
-/// number of successes.
-const REPLACED_FRACTION_MIN: f64 = 0.25;
+/// The number of successes at which [`DROP_MIN`] is three standard deviations. The moving average
+/// spans enough intervals to contain this many, up to two minutes.
+const EXPECTED_SUCCESSES: f64 = 225.0;
 
 /// Successful requests per interval.
 ///
@@ -33,8 +34,7 @@ pub(super) struct Successes {
     baseline: Tally,
     #[prost(message, required, tag = "2")]
     baseline_client_errors: Tally,
-    /// Successes in the last interval. At low traffic, this is a moving average over enough
-    /// intervals to expect [`EXPECTED_SUCCESSES_MIN`] successes.
+    /// Moving average over enough intervals to contain [`EXPECTED_SUCCESSES`].
     #[prost(message, required, tag = "3")]
     recent: Tally,
 }
@@ -77,15 +77,18 @@ impl Successes {
         }
 
         let baseline = self.baseline.mean().unwrap_or(0.0);
-        let decay = (1.0 - baseline / EXPECTED_SUCCESSES_MIN)
-            .clamp(0.0, 1.0 - 1.0 / EXPECTED_SUCCESSES_MIN);
-        self.recent = self.recent * decay + Tally::new(successes, 1.0);
-        let have_halved = self.recent.mean() < Some(baseline / 2.0);
+        let span = (EXPECTED_SUCCESSES / baseline).clamp(1.0, f64::from(2 * INTERVALS_PER_MINUTE));
+        self.recent = self.recent * (1.0 - 2.0 / (span + 1.0)) + Tally::new(successes, 1.0);
+
+        // Three standard deviations, assuming Poisson arrivals.
+        let noise = 3.0 / (baseline * span).sqrt();
+        let drop = noise.clamp(DROP_MIN, DROP_MAX);
+        let have_fallen = self.recent.mean() < Some(baseline * (1.0 - drop));
         let extra_errors = client_errors - self.baseline_client_errors.mean().unwrap_or(0.0);
 
         // Freeze the baseline while client errors are replacing successes. Otherwise, a bake that
         // can't step back would come to treat the errors as normal and pass.
-        let are_replaced_by_errors = have_halved && extra_errors > baseline * REPLACED_FRACTION_MIN;
+        let are_replaced_by_errors = have_fallen && extra_errors > baseline * DROP_MIN;
         let is_baseline_frozen = are_replaced_by_errors && context.step.relies_on_baseline;
         if !is_baseline_frozen {
             self.baseline = self.baseline * DECAY + Tally::new(successes, 1.0);
@@ -93,7 +96,7 @@ impl Successes {
                 self.baseline_client_errors * DECAY + Tally::new(client_errors, 1.0);
         }
 
-        if have_halved && !settings.is_ignored {
+        if have_fallen && !settings.is_ignored {
             extra_errors.max(0.0)
         } else {
             0.0
