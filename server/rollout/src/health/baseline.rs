@@ -15,7 +15,7 @@ use crate::step::{Phase, SETTLING};
 
 /// Minimum number of requests for a baseline. They must also span [`SETTLING`] intervals, to
 /// capture slow requests such as long polls.
-pub(crate) const REQUESTS_MIN: f64 = 300.0;
+pub(crate) const REQUESTS_MIN: f64 = 100.0;
 
 /// Maximum number of methods in the request mix.
 const MIX_METHODS_MAX: usize = 2 * METHODS_MAX;
