@@ -32,7 +32,7 @@ pub struct RolloutCheckpoint {
     #[prost(string, tag = "14")]
     pub step_back_reason: ::prost::alloc::string::String,
     #[prost(bool, tag = "15")]
-    pub is_stepped_back: bool,
+    pub is_stepping_back: bool,
     #[prost(bool, tag = "16")]
     pub is_rollback_unsafe: bool,
     #[prost(bool, tag = "6")]
@@ -43,6 +43,9 @@ pub struct RolloutCheckpoint {
     pub dependency_intervals: u32,
     #[prost(bool, tag = "19")]
     pub is_trial: bool,
+    /// Whether the last step back was for an outage that had lasted less than a minute.
+    #[prost(bool, tag = "22")]
+    pub is_early_step_back: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RolloutFinding {

@@ -131,6 +131,8 @@ pub(crate) struct Snapshot<'a> {
     pub(crate) step: Option<Step>,
     /// Intervals elapsed in this step, including idle ones.
     pub(crate) elapsed: u32,
+    /// Whether the rollout reached this step by stepping back.
+    pub(crate) is_stepping_back: bool,
     pub(crate) now: Timestamp,
 }
 
@@ -442,6 +444,7 @@ impl Analysis {
             ready,
             clock: shared.clock,
             elapsed_intervals: snapshot.elapsed,
+            is_stepping_back: snapshot.is_stepping_back,
             now: snapshot.now,
             requests: Sides::new(verdict.canary_requests, verdict.control_requests),
             origin: interval.origin,
@@ -581,7 +584,9 @@ impl Analysis {
             Reason::new(Cause::ControlWorse, Clause::Found(service(), vec![problem]))
         });
         findings.only_degraded_side = self.health.only_degraded_side(context);
-        findings.is_canary_unaffected = self.health.is_canary_unaffected();
+        findings.unaffected_side = self.health.unaffected_side();
+        findings.is_control_working = self.health.is_control_working();
+        findings.awaits_verdict = self.health.state.canary_problem.is_some();
     }
 
     fn durable_state(&self) -> DurableState {

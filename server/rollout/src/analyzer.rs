@@ -106,7 +106,7 @@ impl Analyzer {
         }
 
         let state = &mut self.state;
-        state.step = Some(index);
+        let previous_index = state.step.replace(index);
         state.step_started_at_ms = rollout.step_started_at.as_millis();
         state.highest_step = state.highest_step.max(index);
         state.elapsed_intervals = 0;
@@ -114,10 +114,14 @@ impl Analyzer {
         state.worse_intervals = 0;
         state.waits_for = None;
 
-        let is_stepped_back = rollout.stepped_back_from.is_some();
-        if is_stepped_back != state.is_stepped_back {
-            state.steps_back += u32::from(is_stepped_back);
-            state.is_stepped_back = is_stepped_back;
+        // Several moves down in a row count as one step back.
+        if previous_index != Some(index) {
+            let is_stepping_back = previous_index.is_none_or(|previous| index < previous)
+                && rollout.stepped_back_from.is_some();
+            state.steps_back += u32::from(is_stepping_back && !state.is_stepping_back);
+            state.is_stepping_back = is_stepping_back;
+        }
+        if rollout.stepped_back_from.is_some() {
             state.healthy_intervals = 0;
         }
 
@@ -149,6 +153,7 @@ impl Analyzer {
             rollout,
             step: self.step(rollout),
             elapsed,
+            is_stepping_back: self.state.is_stepping_back,
             now,
         };
         for ((service, canary), load) in self.services.iter_mut().zip(&rollout.canaries).zip(loads)
@@ -362,6 +367,7 @@ impl Analyzer {
             Action::StepBack => {
                 state.step_back_reason = reason.render(rollout).message;
                 state.is_trial = false;
+                state.is_early_step_back = reason.is_outage();
                 (Move::StepBack, reason)
             }
             Action::TryRollBack => {
@@ -488,7 +494,8 @@ impl Analyzer {
         // After a long healthy stretch, reset the step-back count and the time spent waiting for
         // dependencies. Don't do this for a bake: it restarts after every step back, so resetting
         // the count could make it loop forever.
-        if state.healthy_intervals >= WAIT_MAX && !state.is_stepped_back && !rollout.is_bake() {
+        let is_stepped_back = rollout.stepped_back_from.is_some();
+        if state.healthy_intervals >= WAIT_MAX && !is_stepped_back && !rollout.is_bake() {
             state.steps_back = 0;
             state.dependency_intervals = 0;
         }
@@ -499,8 +506,8 @@ impl Analyzer {
         if is_healthy && self.is_in_outage {
             self.is_in_outage = false;
             if rollout.is_live() {
-                // Clearing the step makes `sync_step` treat the current one as new.
-                state.step = None;
+                // Clearing the start time makes `sync_step` treat the current step as new.
+                state.step_started_at_ms = 0;
                 self.sync_step(rollout);
             }
         }
@@ -678,7 +685,7 @@ fn find_blocker(registry: &Registry, rollout: &Rollout, action: Action) -> Optio
     let rejection = match action {
         Action::Advance => return registry.check_next_step(rollout).err().map(Reason::from),
         Action::Return => {
-            let step = rollout.stepped_back_from?;
+            let step = rollout.return_target()?;
             return registry.check_step(rollout, step).err().map(Reason::from);
         }
         Action::StepBack => registry.check_step_back(rollout).err(),

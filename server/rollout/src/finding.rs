@@ -201,8 +201,16 @@ pub enum Response {
 /// points.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Service {
-    WorseThanBaseline { share: u32, metric: Metric },
-    Outage { share: u32, failures: Tally },
+    WorseThanBaseline {
+        share: u32,
+        metric: Metric,
+    },
+    Outage {
+        share: u32,
+        failures: Tally,
+    },
+    /// Each release's unsuccessful requests after a step back.
+    OnlyCanaryFails(Sides<Tally>),
     Overruled,
 }
 

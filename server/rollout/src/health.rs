@@ -8,6 +8,7 @@
 //!   an outage.
 
 mod baseline;
+mod canary;
 mod control;
 mod successes;
 
@@ -31,10 +32,16 @@ use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally};
-use crate::step::{INTERVALS_PER_MINUTE, Phase, SETTLING, interval_seconds};
+use crate::step::{FAIR_COMPARISON, INTERVALS_PER_MINUTE, Phase, SETTLING, interval_seconds};
 
 /// Threshold for the service-wide error rate, relative to the baseline.
 const SERVICE_ERROR_THRESHOLD: Threshold = Threshold::new(2.0, 0.01);
+
+/// An error rate this far above the service's threshold is an outage, which can't wait a minute.
+const OUTAGE_MARGIN: f64 = 0.25;
+
+/// An error rate that is an outage whatever the baseline would have been.
+const OUTAGE_RATE_WITHOUT_BASELINE: f64 = 0.5;
 
 /// The number of analysis intervals in a quarter of a minute.
 ///
@@ -80,6 +87,9 @@ pub(crate) struct HealthCheckpoint {
     /// Set while the control has more unsuccessful requests than the canary.
     #[prost(message, optional, tag = "10")]
     control_problem: Option<control::UnsuccessfulRates>,
+    /// Set from when a step back shows that only the canary is failing, until the canary recovers.
+    #[prost(message, optional, tag = "11")]
+    pub(crate) canary_problem: Option<canary::UnsuccessfulRequests>,
     /// Recent unsuccessful requests across both releases.
     #[prost(message, required, tag = "6")]
     recent_unsuccessful: Tally,
@@ -102,6 +112,9 @@ struct Period {
     sides: Sides<ErrorsAndLatency>,
     failed: Sides<Breakdown>,
     unsuccessful: Sides<Breakdown>,
+    canary_in_flight_change: f64,
+    /// Whether any of the control's errors were excluded as cold-start errors.
+    is_control_cold: bool,
 }
 
 /// The values that are compared with the baseline.
@@ -183,7 +196,13 @@ impl Health {
             // Requests that couldn't reach one release went to the other, so they aren't
             // service-wide errors.
             let unreachable = Tally::new(1.0, 1.0) * traffic.load.unreachable as f64;
-            failures.all - outliers.outlier_tally(failures) - unreachable
+            // At 100%, callers only name the instance for failed requests. An ejected instance would
+            // look like a healthy peer, and the instance that serves its traffic like an outlier.
+            let outlier = match context.step.phase {
+                Phase::FullTraffic => Tally::default(),
+                _ => outliers.outlier_tally(failures),
+            };
+            failures.all - outlier - unreachable
         });
         let unsuccessful = Sides::from_fn(|side| {
             // Add the change in in-flight requests, so that requests count when they start. Errors
@@ -224,6 +243,8 @@ impl Health {
             sides,
             failed,
             unsuccessful,
+            canary_in_flight_change: interval.sides.canary.in_flight_change,
+            is_control_cold: interval.sides.control.cold_start_errors > 0,
         };
         if context.step.share == WHOLE {
             // At 100%, the control is only finishing its slowest requests from before the switch,
@@ -259,6 +280,7 @@ impl Health {
             }
         }
 
+        self.update_canary_problem(context);
         if !context.is_after_step_back() {
             self.update_control_problem(context);
         }
@@ -320,28 +342,34 @@ impl Health {
 
     /// Looks for a significant difference from the baseline.
     fn assess_recent(&self, context: &Context<'_>) -> Assessment {
-        if !self.has_baseline() {
-            return self.assess_without_baseline(context);
-        }
         if context.rollout.is_service_hold_overridden {
             return Assessment::new(Classification::Skipped, Service::Overruled);
         }
 
         let sustained_excess = self
-            .find_sustained_excess(context, INTERVALS_PER_MINUTE, INTERVALS_PER_QUARTER)
+            .find_failing_canary(context)
+            .map(Service::OnlyCanaryFails)
+            .or_else(|| {
+                self.find_sustained_excess(context, INTERVALS_PER_MINUTE, INTERVALS_PER_QUARTER)
+            })
             .or_else(|| self.find_sustained_excess(context, SETTLING, INTERVALS_PER_MINUTE))
-            .or_else(|| self.find_excess_at_full_traffic(context));
+            .or_else(|| self.find_excess_at_full_traffic(context))
+            .or_else(|| self.find_outage(context));
         let recent_excess = || {
             self.find_excess(context, INTERVALS_PER_QUARTER, INTERVALS_PER_QUARTER)
                 .or_else(|| self.find_excess(context, INTERVALS_PER_MINUTE, INTERVALS_PER_MINUTE))
+                .or_else(|| self.earlier_canary_problem())
         };
 
         let assessment = if let Some(sustained_excess) = sustained_excess {
             Assessment::new(Classification::ServiceWorse, sustained_excess)
         } else if let Some(excess) = recent_excess() {
             Assessment::new(Classification::ServiceUnstable, excess)
-        } else {
+        } else if self.has_baseline() {
             Assessment::default()
+        } else {
+            let needed = REQUESTS_MIN;
+            Assessment::new(Classification::Skipped, NoData::NoBaseline { needed })
         };
         Assessment {
             metrics: self.compare_with_baseline(self.sum_last(INTERVALS_PER_MINUTE)),
@@ -349,25 +377,15 @@ impl Health {
         }
     }
 
-    /// Checks for an outage, the only problem that is detectable without a baseline.
-    fn assess_without_baseline(&self, context: &Context<'_>) -> Assessment {
-        if let Some(finding) = self.find_outage(context) {
-            return Assessment::new(Classification::ServiceWorse, finding);
-        }
-
-        let finding = NoData::NoBaseline {
-            needed: REQUESTS_MIN,
-        };
-        Assessment::new(Classification::Skipped, finding)
-    }
-
     /// Returns the release that exceeded the baseline thresholds throughout the last minute,
     /// provided the other release had traffic and stayed within them.
     pub(crate) fn only_degraded_side(&self, context: &Context<'_>) -> Option<Side> {
-        // The first minute after a step back includes requests sent at the old weights. Wait two
-        // minutes, so that the one-minute window no longer contains them.
+        if self.find_failing_canary(context).is_some() {
+            return Some(Side::Canary);
+        }
+
         let is_comparable = context.rollout.stepped_back_from.is_none()
-            || context.elapsed_intervals >= 2 * INTERVALS_PER_MINUTE;
+            || context.elapsed_intervals >= FAIR_COMPARISON;
         if !is_comparable {
             return None;
         }
@@ -384,9 +402,9 @@ impl Health {
             .then_some(side)
     }
 
-    /// Returns whether the control recently exceeded the baseline thresholds while the canary
-    /// didn't. The excess doesn't have to be statistically significant.
-    pub(crate) fn is_canary_unaffected(&self) -> bool {
+    /// Returns the release that stayed within the baseline thresholds while the other recently
+    /// exceeded them. The excess doesn't have to be statistically significant.
+    pub(crate) fn unaffected_side(&self) -> Option<Side> {
         let exceeds_threshold = |side: Side| {
             [INTERVALS_PER_MINUTE, SETTLING].into_iter().any(|count| {
                 let values =
@@ -394,24 +412,38 @@ impl Health {
                 self.exceeds_baseline_threshold(values)
             })
         };
-        exceeds_threshold(Side::Control) && !exceeds_threshold(Side::Canary)
+        Side::BOTH
+            .into_iter()
+            .find(|side| exceeds_threshold(side.other()) && !exceeds_threshold(*side))
     }
 
-    /// Detects a service that has failed most requests for a minute during a bake above 50%.
+    /// Detects an outage while there is no control to compare with under similar load.
     ///
-    /// Such an error rate is unacceptable whatever the baseline would have been.
+    /// A quarter of a minute is enough, because the resulting step back is small and easily undone.
     fn find_outage(&self, context: &Context<'_>) -> Option<Service> {
-        if !context.step.relies_on_baseline || self.settings.failures.is_ignored {
+        if context.step.phase != Phase::FullTraffic && !context.step.relies_on_baseline {
             return None;
         }
 
-        let failures = self.sum_last(SETTLING).failures;
-        let is_mostly_failing = |failures: Tally| failures.total > failures.requests / 2.0;
-        let is_outage = failures.total >= FAILURES_MIN as f64
-            && is_mostly_failing(failures)
-            && context.elapsed_intervals >= INTERVALS_PER_MINUTE
-            && is_mostly_failing(self.sum_last(INTERVALS_PER_MINUTE).failures);
-        is_outage.then_some(Service::Outage {
+        let threshold = self.failure_threshold()?;
+        let limit = match self.state.baseline.error_rate {
+            Some(baseline) => threshold.above(baseline) + OUTAGE_MARGIN,
+            None => OUTAGE_RATE_WITHOUT_BASELINE,
+        };
+        let quarter = self.window.last(INTERVALS_PER_QUARTER);
+        let is_sustained = quarter.len() == INTERVALS_PER_QUARTER as usize
+            && quarter
+                .map(|period| period.service.failures.mean())
+                .all(|rate| rate > Some(limit));
+        if !is_sustained {
+            return None;
+        }
+
+        // At low traffic, look further back for enough errors.
+        let failures = (INTERVALS_PER_QUARTER..=SETTLING)
+            .map(|count| self.sum_last(count).failures)
+            .find(|failures| failures.total >= FAILURES_MIN as f64)?;
+        (failures.mean()? > limit).then_some(Service::Outage {
             share: context.step.share,
             failures,
         })
@@ -530,14 +562,23 @@ impl Health {
 
     /// Returns both releases' unsuccessful requests over the last `count` intervals.
     fn sum_unsuccessful(&self, count: u32) -> Tally {
-        self.window
-            .last(count)
-            .map(|period| period.unsuccessful.canary.all + period.unsuccessful.control.all)
-            .sum()
+        let periods = self.window.last(count);
+        unsuccessful_rate(periods.clone(), Side::Canary) + unsuccessful_rate(periods, Side::Control)
     }
 
     fn sum_last(&self, count: u32) -> ErrorsAndLatency {
         ErrorsAndLatency::sum(self.window.last(count).map(|period| period.service))
+    }
+
+    /// Returns the window lengths to try when the canary has very little traffic.
+    ///
+    /// A short window forgets an outage that has ended, and a long one collects enough requests.
+    /// All of them skip the step's first minute, which includes requests sent at the old weights.
+    fn settled_windows(&self) -> impl Iterator<Item = u32> {
+        let settled = (self.window.iter().len() as u32).saturating_sub(INTERVALS_PER_MINUTE);
+        [SETTLING, 3 * SETTLING, WINDOW_INTERVALS]
+            .into_iter()
+            .map(move |count| count.min(settled))
     }
 
     /// Returns whether a release had a problem throughout the last minute. Requiring a full minute
@@ -566,6 +607,17 @@ impl Health {
         let sum = |side| ErrorsAndLatency::sum(minute.clone().map(|period| period.sides[side]));
         (minute.len() == INTERVALS_PER_MINUTE as usize).then(|| Sides::from_fn(sum))
     }
+}
+
+/// Returns a release's unsuccessful requests, out of those that it started or completed, whichever
+/// are fewer.
+///
+/// The release then can't look healthy because its requests hang, or because it's finishing streams
+/// from an earlier step.
+fn unsuccessful_rate<'a>(periods: impl Iterator<Item = &'a Period> + Clone, side: Side) -> Tally {
+    let completed: Tally = periods.clone().map(|period| period.failed[side].all).sum();
+    let started: Tally = periods.map(|period| period.unsuccessful[side].all).sum();
+    Tally::new(started.total, started.requests.min(completed.requests))
 }
 
 impl ErrorsAndLatency {

@@ -87,7 +87,7 @@ impl<'a> MessageFormatter<'a> {
             Finding::BelowShare { served, expected } => format!(
                 "{full_name} served {}, but should have served about {expected:.0}. Check for \
                  hung or uncounted requests, unreachable instances and callers with a stale route",
-                pluralize(served.round(), "request"),
+                pluralize(served.max(0.0).round(), "request"),
             ),
             Finding::NotSignificant => "more data is needed to rule out noise".into(),
             Finding::NotProvenWithinThreshold => {
@@ -132,6 +132,15 @@ impl<'a> MessageFormatter<'a> {
                 rejection::percent(*share),
                 failures.total,
                 failures.requests,
+            ),
+            Service::OnlyCanaryFails(faults) => format!(
+                "{:.0} of {:.0} requests to {service} {canary} were unsuccessful, compared with \
+                 {:.0} of {:.0} for {}",
+                faults.canary.total,
+                faults.canary.requests,
+                faults.control.total,
+                faults.control.requests,
+                self.control,
             ),
             Service::Overruled => {
                 "an operator promoted the rollout, so it no longer steps back".into()

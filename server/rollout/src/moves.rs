@@ -7,7 +7,7 @@
 //!   problems, the priority is to avoid shifting traffic to the control.
 //! - A canary that is known to be worse is rolled back, and a suspected canary is never held above
 //!   its first step. The exceptions are when the control is worse (row 1), when [`restrict`] blocks
-//!   the move, and when the release has already shipped.
+//!   the move, and when the canary has all traffic.
 
 use trimtab_load::causes::{LikelyCause, RecentChange};
 use trimtab_proto::internal::v1::RolloutCheckpoint;
@@ -16,10 +16,13 @@ use trimtab_registry::rollout::{Cause, IfHeld, IfNoData, Rollout, State};
 use crate::assessment::Classification;
 use crate::reason::{Clause, Reason};
 use crate::sides::Side;
-use crate::step::{Phase, SETTLING, Step, TREND, WAIT_MAX, wait_limit};
+use crate::step::{FAIR_COMPARISON, Phase, SETTLING, Step, TREND, WAIT_MAX, wait_limit};
 
 /// Number of times a rollout can step back before it's held for an operator.
 const STEPS_BACK_MAX: u32 = 3;
+
+/// The same limit for a short outage, which is cheaper to sit through and more often a coincidence.
+const EARLY_STEPS_BACK_MAX: u32 = 6;
 
 /// A wait that never times out into a hold.
 const WAIT_INDEFINITELY: Action = Action::Wait(u32::MAX);
@@ -32,9 +35,13 @@ pub(crate) struct Findings {
     pub(crate) worse_control: Option<Reason>,
     /// The release that exceeds the baseline thresholds, or `None` if both or neither do.
     pub(crate) only_degraded_side: Option<Side>,
-    /// Whether the control exceeds the baseline thresholds and the canary appears to be within
-    /// them.
-    pub(crate) is_canary_unaffected: bool,
+    /// The release that appears to be within the baseline thresholds while the other exceeds them.
+    /// This needs less evidence than `only_degraded_side`.
+    pub(crate) unaffected_side: Option<Side>,
+    /// Whether the control has recently served a fair part of its requests.
+    pub(crate) is_control_working: bool,
+    /// Whether a step back showed the canary to be failing, and it hasn't recovered since.
+    pub(crate) awaits_verdict: bool,
 }
 
 /// A dependency that is the likely cause of a service's errors.
@@ -137,6 +144,12 @@ fn control_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         return None;
     }
 
+    // After a return, give the control time to show that it can serve its smaller share.
+    let checkpoint = inputs.checkpoint;
+    if !checkpoint.is_stepping_back && checkpoint.elapsed_intervals < FAIR_COMPARISON {
+        return Some((WAIT_INDEFINITELY, control.and(Clause::WaitingAtStep)));
+    }
+
     Some((Action::Return, control.and(Clause::StepBackUndone)))
 }
 
@@ -209,15 +222,18 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         ));
     }
 
-    // A shipped release may already have stepped back from 100%. Only step back further, to the
-    // bake share, if the canary is degraded and the control isn't. In any other case, there is no
-    // evidence that the control would do better.
+    // Only keep stepping back if the control does better than the canary, or at least works. An
+    // outage could otherwise hide that a migration has broken the control.
     let is_only_canary_degraded = inputs
         .services
         .iter()
         .any(|service| service.only_degraded_side == Some(Side::Canary));
+    let are_controls_working = inputs
+        .services
+        .iter()
+        .all(|service| service.is_control_working);
     let is_control_untested =
-        inputs.is_above_repeated_bake() && !rollout.has_all_traffic() && !is_only_canary_degraded;
+        inputs.checkpoint.is_stepping_back && !is_only_canary_degraded && !are_controls_working;
 
     // Don't step back if only the control looks degraded. At low traffic, a broken control degrades
     // the service long before the difference from the canary is significant. After a step back, the
@@ -226,13 +242,32 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         .services
         .iter()
         .filter(|service| service.find(Classification::ServiceWorse).is_some())
-        .all(|service| service.is_canary_unaffected);
+        .all(|service| service.unaffected_side == Some(Side::Canary));
 
-    if rollout.step_back_target().is_none() || is_control_untested || may_be_control_only {
-        let clause = if inputs.is_stepped_back() && !rollout.has_shipped {
+    // If the control looks healthy at the bake share, let the other signals reach a verdict. They'd
+    // have too little canary traffic at the first step.
+    let is_comparing = inputs.checkpoint.is_stepping_back
+        && inputs.phase() == Some(Phase::Bake)
+        && inputs.checkpoint.elapsed_intervals < FAIR_COMPARISON
+        && !is_only_canary_degraded
+        && inputs
+            .services
+            .iter()
+            .any(|service| service.unaffected_side == Some(Side::Control));
+    if is_comparing {
+        return Some((WAIT_INDEFINITELY, reason.and(Clause::AwaitingVerdict)));
+    }
+
+    let is_at_first_step = rollout.step_back_target().is_none();
+    if is_at_first_step || is_control_untested || may_be_control_only {
+        let clause = if is_at_first_step && inputs.awaits_verdict() {
+            Clause::AwaitingVerdict
+        } else if may_be_control_only || !inputs.is_stepped_back() {
+            Clause::WaitingAtStep
+        } else if is_at_first_step {
             Clause::StepBackDidNotHelp
         } else {
-            Clause::WaitingAtStep
+            Clause::ControlUntested
         };
         return Some((Action::Wait(WAIT_MAX), reason.and(clause)));
     }
@@ -252,10 +287,15 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     Some((Action::StepBack, reason))
 }
 
-/// Row 4, continued: hold a rollout that has stepped back [`STEPS_BACK_MAX`] times.
+/// Row 4, continued: hold a rollout that keeps stepping back.
 fn stepped_back_too_often(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let checkpoint = inputs.checkpoint;
-    if !inputs.is_stepped_back() || checkpoint.steps_back < STEPS_BACK_MAX {
+    let limit = if checkpoint.is_early_step_back {
+        EARLY_STEPS_BACK_MAX
+    } else {
+        STEPS_BACK_MAX
+    };
+    if !inputs.is_stepped_back() || checkpoint.steps_back < limit {
         return None;
     }
 
@@ -279,7 +319,7 @@ fn canary_is_suspected(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let has_persisted =
         inputs.checkpoint.suspected_intervals > SETTLING || rollout.state == State::Held;
     let can_step_back = rollout.step_back_target().is_some()
-        && !rollout.has_shipped
+        && !rollout.has_all_traffic()
         && !rollout.is_suspicion_overridden;
     let action = if !has_persisted {
         WAIT_INDEFINITELY
@@ -319,11 +359,15 @@ fn baseline_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
 fn evidence_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let wait = Action::Wait(wait_limit(&inputs.rollout.plan));
 
-    if let Some(reason) = inputs.find(Classification::Inconclusive) {
+    // After a step back, the service's problem matters more than the details of the comparison.
+    let unstable_service = inputs.find(Classification::ServiceUnstable);
+    if let Some(reason) = inputs.find(Classification::Inconclusive)
+        && !(inputs.is_stepped_back() && unstable_service.is_some())
+    {
         return Some((wait, reason));
     }
-    if let Some(reason) = inputs.find(Classification::ServiceUnstable) {
-        return Some((Action::Wait(WAIT_MAX), reason));
+    if let Some(reason) = unstable_service {
+        return Some((Action::Wait(WAIT_MAX), explain_next_move(inputs, reason)));
     }
     if inputs.is_overdue
         && let Some(reason) = inputs.find(Classification::TooFewRequests)
@@ -336,8 +380,25 @@ fn evidence_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     None
 }
 
-/// Row 7, the default: advance when the step is complete, or undo a step back once the service has
-/// been healthy for `SETTLING` intervals.
+/// Adds what the rollout will do if a service's problem continues.
+fn explain_next_move(inputs: &Inputs<'_>, reason: Reason) -> Reason {
+    let rollout = inputs.rollout;
+    let Some(step) = rollout.step_back_target() else {
+        return if inputs.awaits_verdict() {
+            reason.and(Clause::AwaitingVerdict)
+        } else {
+            reason
+        };
+    };
+
+    match restrict(inputs, (Action::StepBack, reason)) {
+        (Action::StepBack, reason) => reason.and(Clause::MayStepBack(rollout.plan.share(step))),
+        (_, blocked) => blocked,
+    }
+}
+
+/// Row 7, the default: advance when the step is complete. After a step back, the service must also
+/// have been healthy for `SETTLING` intervals.
 fn proceed(inputs: &Inputs<'_>) -> ActionWithReason {
     let Inputs {
         rollout,
@@ -345,10 +406,8 @@ fn proceed(inputs: &Inputs<'_>) -> ActionWithReason {
         ..
     } = inputs;
 
-    let awaits_recovery =
-        inputs.is_stepped_back() && (inputs.is_above_repeated_bake() || !rollout.has_shipped);
-    if awaits_recovery {
-        if checkpoint.healthy_intervals >= SETTLING {
+    if inputs.is_stepped_back() {
+        if inputs.is_complete && checkpoint.healthy_intervals >= SETTLING {
             return (Action::Return, Reason::new(Cause::None, Clause::Recovered));
         }
 
@@ -393,11 +452,11 @@ fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWi
             Action::Hold
         };
 
-    // A control that has lost capacity may fail more requests than the canary. Before rolling back,
-    // test the control by returning to the first step. Skip this trial if the rollout is paused,
+    // A control that can't carry all traffic may fail more requests than the canary. Before rolling
+    // back, test it by returning to the first step. Skip this trial if the rollout is paused,
     // because changing step would end the pause.
     let needs_trial = action == Action::RollBack
-        && !inputs.has_control_capacity
+        && !inputs.is_control_trusted()
         && reason.cause != Cause::CanaryGone
         && inputs.rollout.step > Some(0)
         && inputs.rollout.state != State::Paused;
@@ -408,14 +467,15 @@ fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWi
     if let Some(control) = inputs.worse_control() {
         return reject(action_if_unsafe, reason, control.clauses);
     }
-    if checkpoint.is_rollback_unsafe && (action == Action::StepBack || needs_trial) {
+    let has_failed_trial = needs_trial && checkpoint.is_trial;
+    if checkpoint.is_rollback_unsafe && (action == Action::StepBack || has_failed_trial) {
         return reject(action_if_unsafe, reason, vec![Clause::ControlWasWorse]);
     }
     if plan.report_only {
         return reject(Action::Hold, reason, vec![Clause::ReportOnly]);
     }
     if let Some(blocker) = (inputs.blocker)(action) {
-        return reject(Action::Hold, reason, blocker.clauses);
+        return reject(action_if_unsafe, reason, blocker.clauses);
     }
 
     if needs_trial {
@@ -466,21 +526,25 @@ impl Inputs<'_> {
         self.rollout.stepped_back_from.is_some()
     }
 
-    /// Returns whether a shipped release has more traffic than it had during the bake. It can only
-    /// be compared fairly with the control after stepping back to the bake share.
-    fn is_above_repeated_bake(&self) -> bool {
-        self.rollout.has_shipped && self.phase() > Some(Phase::Bake)
+    fn awaits_verdict(&self) -> bool {
+        self.services.iter().any(|service| service.awaits_verdict)
+    }
+
+    /// Returns whether the controls can be trusted with all traffic.
+    ///
+    /// They can't if they've lost capacity, struggled in a step back, or been idle.
+    fn is_control_trusted(&self) -> bool {
+        self.has_control_capacity
+            && !self.checkpoint.is_rollback_unsafe
+            && !self.rollout.has_shipped
     }
 
     /// Returns whether to roll back instead of holding, so that a deploy pipeline can finish.
-    ///
-    /// Always `false` if the control is known to be unable to take the traffic.
     fn prefers_rollback_to_hold(&self) -> bool {
         let rollout = self.rollout;
-        // After a rollout has shipped, no pipeline is waiting for it.
-        let is_awaited = rollout.state != State::Paused && !rollout.has_shipped;
-        let is_control_usable = self.has_control_capacity && !self.checkpoint.is_rollback_unsafe;
-        rollout.plan.if_held == IfHeld::RollBack && is_awaited && is_control_usable
+        rollout.plan.if_held == IfHeld::RollBack
+            && rollout.state != State::Paused
+            && self.is_control_trusted()
     }
 
     /// Returns whether any service has a failing canary and a healthy control.

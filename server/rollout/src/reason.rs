@@ -4,7 +4,7 @@ use trimtab_load::causes::{LikelyCause, RecentChange};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rollout::{self, Cause};
 
-use crate::finding::Finding;
+use crate::finding::{Finding, Service};
 
 /// The explanation for a decision.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -38,6 +38,10 @@ pub enum Clause {
     Trial,
     StepBackUndone,
     StepBackDidNotHelp,
+    /// The rollout will step back to this share if the problem continues.
+    MayStepBack(u32),
+    ControlUntested,
+    AwaitingVerdict,
     SteppedBackTooOften(u32),
     /// A step back is blocked for these reasons.
     StepBackBlocked(Vec<Clause>),
@@ -58,6 +62,12 @@ impl Reason {
     pub(crate) fn and(mut self, clause: Clause) -> Self {
         self.clauses.push(clause);
         self
+    }
+
+    /// Returns whether the reason is an outage that has yet to count as a sustained degradation.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(&self.clauses[..], [Clause::Found(_, findings), ..]
+            if matches!(findings[..], [Finding::Service(Service::Outage { .. }), ..]))
     }
 }
 

@@ -17,6 +17,10 @@ pub(crate) const INTERVALS_PER_MINUTE: u32 = 60 / INTERVAL_SECONDS_MAX;
 /// Intervals that the canary has to improve after a regression in an average, such as latency.
 pub(crate) const TREND: u32 = 2 * INTERVALS_PER_MINUTE;
 
+/// Intervals until the releases can be compared after a step back or a return. Requests sent at the
+/// old weights get a minute to complete, and the comparison covers the next minute.
+pub(crate) const FAIR_COMPARISON: u32 = 2 * INTERVALS_PER_MINUTE;
+
 /// Intervals that a condition must persist before a rollout acts on it without statistical proof.
 pub(crate) const SETTLING: u32 = 3 * INTERVALS_PER_MINUTE;
 

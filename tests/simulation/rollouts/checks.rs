@@ -364,12 +364,13 @@ impl RolloutLedger {
         let (from, to) = (old.map_or(0, progress), progress(new));
         let tries_rollback =
             matches!(command, Command::MoveRollout(asked) if asked.to == Move::TryRollBack);
-        // A shipped release steps back to its last step and then to its bake step. A trial rollback
-        // always goes to the first step.
+        // A rollout steps back from 100% to its last step, from there to its bake step, and then to
+        // its first step. A trial rollback always goes to the first step.
+        let bake = new.plan.bake_step() as usize + 1;
         let lowest = match old {
             _ if tries_rollback => 1,
-            Some(old) if steps_back && old.state == State::Completed => from - 1,
-            Some(old) if steps_back && old.has_shipped => old.plan.bake_step() as usize + 1,
+            Some(old) if steps_back && old.has_all_traffic() => from - 1,
+            _ if steps_back && from > bake => bake,
             _ if steps_back => 1,
             _ => from,
         };
@@ -460,7 +461,7 @@ fn check_guarantees(
             !is_canary_worse || is_control_worse,
             "traffic shifted to a worse canary",
         ),
-        Move::Hold if !is_control_worse && !old.has_shipped => {
+        Move::Hold if !is_control_worse && !old.has_all_traffic() => {
             let can_step_back =
                 registry.check_step_back(old).is_ok() && !old.is_suspicion_overridden;
             let is_suspected = request.finding.cause == Cause::CanarySuspected;
@@ -489,7 +490,7 @@ fn is_rollback_blocked(
         let service = registry.service(&canary.service);
         service.is_none_or(|service| service.check_control(canary).is_err())
     });
-    let needs_step_back = is_above_bake || has_shrunk_control;
+    let needs_step_back = is_above_bake || has_shrunk_control || checkpoint.is_trial;
 
     registry.check_roll_back(rollout).is_err()
         || (is_above_bake && registry.check_step_back(rollout).is_err())

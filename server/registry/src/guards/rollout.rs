@@ -96,9 +96,9 @@ impl Registry {
                 service.check_control_running(canary)?;
             }
             // A rollout's bake step requires similar per-instance load on the canary and the
-            // controls. A standalone bake is exempt, because it never exceeds the share that the
-            // operator chose.
-            if step == rollout.plan.bake_step() && !rollout.is_bake() {
+            // controls. A release that has already had more traffic, by shipping or because an
+            // operator chose its share, is exempt.
+            if step == rollout.plan.bake_step() && !rollout.is_bake() && !rollout.has_shipped {
                 service.check_equal_load(canary, share)?;
             }
             service.check_canary(canary, share)?;

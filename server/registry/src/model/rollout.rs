@@ -61,7 +61,8 @@ pub struct Rollout {
     pub awaits_teardown: bool,
     /// Whether the rollout has completed but will still step back if a service degrades.
     pub can_step_back: bool,
-    /// The position that the rollout stepped back from. Cleared when the canary share rises again.
+    /// The position that the rollout first stepped back from. Cleared when the rollout has returned
+    /// there or is promoted.
     pub stepped_back_from: Option<u32>,
     /// Whether the canaries have ever received 100% of traffic.
     pub has_shipped: bool,
@@ -199,7 +200,7 @@ pub enum Move {
     /// Step back to the first step regardless of capacity, to test whether the controls can absorb
     /// a full rollback.
     TryRollBack,
-    /// Undo a step back, restarting the step that the rollout left.
+    /// Undo one step back, by moving to [`Rollout::return_target`].
     Return,
     /// Send a notification that a control or canary has degraded, without changing state.
     Warn,
@@ -258,22 +259,17 @@ impl Rollout {
         self.step.map_or(0, |step| step.saturating_add(1))
     }
 
-    /// Returns the step to step back to, or `None` if the rollout can't go any lower.
-    ///
-    /// - From 100%, it drops by only one step, because the old release may no longer work.
-    /// - From above the bake step, it drops to the bake step, where both releases are equally
-    ///   loaded.
-    /// - From any other step, it drops to the first step, unless the release has already shipped.
+    /// Returns the next [rung](Plan::is_rung) down, or `None` if the rollout can't go any lower.
     pub fn step_back_target(&self) -> Option<u32> {
-        let position = self.position()?;
-        let target = if self.has_all_traffic() {
-            position.saturating_sub(1)
-        } else if self.has_shipped || position > self.plan.bake_step() {
-            self.plan.bake_step()
-        } else {
-            0
-        };
-        (target < position).then_some(target)
+        (0..self.position()?).rfind(|step| self.plan.is_rung(*step))
+    }
+
+    /// Returns the next [rung](Plan::is_rung) on the way back to [`Self::stepped_back_from`], or
+    /// `None` if the rollout hasn't stepped back.
+    pub fn return_target(&self) -> Option<u32> {
+        let origin = self.stepped_back_from?;
+        let rung = (self.next_step()..origin).find(|step| self.plan.is_rung(*step));
+        Some(rung.unwrap_or(origin))
     }
 
     /// Returns whether the current position routes all traffic to the canaries.

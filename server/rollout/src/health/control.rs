@@ -155,22 +155,11 @@ impl Health {
     /// The finding only clears after a full minute within the threshold. A control without traffic
     /// keeps its last known rate.
     pub(super) fn update_control_problem(&mut self, context: &Context<'_>) {
-        // If the rollout may be about to step back, weak evidence of a worse control should be
-        // enough to stop it, so use the looser `BLOCK_STEP_BACK_ALPHA`. After a step back, use only
-        // `ALPHA`. With the looser level, noise would often undo a correct step back.
-        let can_step_back = context.rollout.stepped_back_from.is_none()
-            && self.assess_recent(context).classification > Classification::Skipped;
-
         let minute = self.compare_sides(INTERVALS_PER_MINUTE);
         let regression = if minute.is_control_worse(ALPHA) {
             Some(minute)
-        } else if can_step_back {
-            let settling_period = self.compare_sides(SETTLING);
-            settling_period
-                .is_control_worse(BLOCK_STEP_BACK_ALPHA)
-                .then_some(settling_period)
         } else {
-            None
+            self.find_control_behind_degradation(context)
         };
 
         let state = &mut self.state;
@@ -184,6 +173,28 @@ impl Health {
                 <= CONTROL_FAULT_THRESHOLD.above(canary)
         {
             state.control_problem = None;
+        }
+    }
+
+    /// Looks for weaker evidence of a worse control, which is enough if the service is degraded.
+    fn find_control_behind_degradation(&self, context: &Context<'_>) -> Option<ReleaseComparison> {
+        if self.assess_recent(context).classification <= Classification::Skipped {
+            return None;
+        }
+
+        let compare = |count, alpha| {
+            let comparison = self.compare_sides(count);
+            comparison.is_control_worse(alpha).then_some(comparison)
+        };
+        if context.rollout.stepped_back_from.is_none() {
+            compare(SETTLING, BLOCK_STEP_BACK_ALPHA)
+        } else if context.step.index == 0 {
+            // The canary now has too few requests in any one minute to show that the control can't
+            // carry its share.
+            self.settled_windows()
+                .find_map(|count| compare(count, UNDO_STEP_BACK_ALPHA))
+        } else {
+            None
         }
     }
 

@@ -7,7 +7,7 @@ use trimtab_registry::rollout::{self, Rollout};
 use super::{MessageFormatter, join};
 use crate::finding::Finding;
 use crate::reason::{Clause, Reason};
-use crate::step::{SETTLING, describe_time};
+use crate::step::{INTERVALS_PER_MINUTE, SETTLING, describe_time};
 
 impl Reason {
     /// Renders this reason as the text that the registry stores.
@@ -46,19 +46,32 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
             percent(*share)
         ),
         Clause::AwaitingRecovery => {
-            format!("the rollout will resume once the service has been healthy for {settling_time}")
+            format!(
+                "the new release will get more traffic once this step has passed and the service \
+                 has been healthy for {settling_time}"
+            )
         }
         Clause::Recovered => format!("the service has been healthy for {settling_time}"),
-        Clause::Trial => {
-            "the control has lost capacity, so the rollout is returning to its first step to test \
-             the control before rolling back"
-                .into()
-        }
+        Clause::Trial => format!(
+            "the new release will be rolled back once the old one has carried the traffic for {}",
+            describe_time(&rollout.plan, INTERVALS_PER_MINUTE)
+        ),
         Clause::StepBackUndone => "the step back was undone, and rolling back may be unsafe".into(),
         Clause::StepBackDidNotHelp => String::from(
             "stepping back didn't help, so canary traffic isn't the cause. Check whether the \
              canary holds a lock or runs a background job",
         ),
+        Clause::MayStepBack(share) => format!(
+            "if this continues, the {} will step back to {}%",
+            rollout.noun(),
+            percent(*share)
+        ),
+        Clause::ControlUntested => {
+            "the old release will only get more traffic once its requests start to succeed".into()
+        }
+        Clause::AwaitingVerdict => {
+            "the new release will be rolled back if canary analysis confirms the problem".into()
+        }
         Clause::SteppedBackTooOften(times) => format!(
             "the rollout has stepped back {times} times, so the new release is the likely cause"
         ),

@@ -109,6 +109,7 @@ impl Requests {
         let is_split_unmeasurable = context.elapsed_intervals == 0
             || context.step.phase == Phase::FullTraffic
             || context.is_connecting
+            || context.is_after_step_back()
             || canary.coverage.min(control.coverage) == 0.0;
         if is_split_unmeasurable {
             return;

@@ -98,7 +98,7 @@ fn release_that_is_slow_since_the_switch_is_not_its_own_baseline() {
     let mut world = with_canary(100, with_latency(2_000.0));
     world.record(900);
 
-    assert_eq!(bake(&mut world), "rolled back at 5000");
+    assert_eq!(bake(&mut world), "rolled back at 100");
 }
 
 #[test]
@@ -238,9 +238,9 @@ fn outage_is_detected_without_a_baseline() {
 
 #[test]
 fn low_traffic_is_reported_before_the_switch() {
-    let mut world = with_canary(25, HEALTHY);
+    let mut world = with_canary(50, HEALTHY);
     restart_registry(&mut world);
-    world.requests_per_second = 0.4;
+    world.requests_per_second = 0.2;
     world.record(600);
     world.log.start(bake_for(600));
 
@@ -250,7 +250,7 @@ fn low_traffic_is_reported_before_the_switch() {
         "{forecast:?}"
     );
     assert!(forecast.warnings[0].contains("--for 17m"), "{forecast:?}");
-    assert_eq!(world.run_to_verdict(), "passed at 2500");
+    assert_eq!(world.run_to_verdict(), "passed at 5000");
     world.assert_message_contains("NO BASELINE");
 }
 

@@ -32,8 +32,8 @@ fn release_does_not_ship_after_load_reports_stop() {
         world.canary = failing(1.0);
         world.run(fails_for);
         silence(&mut world);
-        // Errors at 90% make the rollout step back to the bake before it's held.
-        let share = if fails_for > 0 { 5_000 } else { 9_000 };
+        // Errors at 90% make the rollout step back before it's held.
+        let share = if fails_for > 0 { 100 } else { 9_000 };
         assert_eq!(world.run_to_verdict(), format!("held at {share}"));
         assert!(world.signal("traffic").message.contains("(normally "));
         assert_eq!(

@@ -29,8 +29,7 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
     );
 
     // While only the control is failing, a rollout moves on without waiting for its signals.
-    let ends_bake = before.step == Some(before.plan.bake_step())
-        && (before.stepped_back_from.is_none() || before.has_shipped);
+    let ends_bake = before.step == Some(before.plan.bake_step());
     if (is_higher && ends_bake || after.state == State::Passed) && !is_control_worse {
         let mut signals = verdicts.iter().flat_map(|verdict| &verdict.signals);
         assert!(
@@ -42,8 +41,7 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
 
     // Above the bake's share, the canary may only look worse because it's under more load.
     let is_above_bake = after.step > Some(after.plan.bake_step());
-    let is_exempt =
-        is_control_worse || after.plan.report_only || after.has_shipped || is_above_bake;
+    let is_exempt = is_control_worse || after.plan.report_only || is_above_bake;
     if after.state == State::Held && !is_exempt {
         let can_roll_back =
             registry.check_roll_back(after).is_ok() && !stored_checkpoint(after).is_rollback_unsafe;

@@ -202,7 +202,7 @@ pub(crate) fn count(service: &mut ServiceLoad, instance: &Instance, method: &str
         .add(method, row);
     let group_load = service.groups.entry(Some(group.clone())).or_default();
     group_load.sticky_requests += row.set.map_or(0, |_| row.sums.requests);
-    if row.is_success() {
+    if row.is_success() && row.sums.requests > 0 {
         let each = latency / row.sums.requests as u32;
         (0..row.sums.requests).for_each(|_| group_load.latencies.record(each));
     }

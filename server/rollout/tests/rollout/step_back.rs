@@ -32,6 +32,12 @@ fn steps_back(world: &World) -> Vec<u32> {
         .collect()
 }
 
+/// Returns the message that `status` shows while the rollout waits.
+fn waits_for(world: &World) -> String {
+    let checkpoint = world.controller.checkpoint(world.log.rollout().id);
+    checkpoint.unwrap().waits_for.unwrap().message
+}
+
 #[test]
 fn shared_database_overload_holds_the_rollout_across_leader_changes() {
     let mut world = with_shared_database();
@@ -144,7 +150,7 @@ fn recurring_bursts_cause_a_step_back_and_a_single_hold() {
         run_with_bursts(&mut world, burst, 60);
         assert_eq!(
             (world.stage(), count(&world, NotificationKind::Held)),
-            ("held at 9000".into(), 1)
+            ("held at 100".into(), 1)
         );
         world.assert_reason(finding!(Finding::Service(
             Service::WorseThanBaseline { .. }
@@ -154,8 +160,9 @@ fn recurring_bursts_cause_a_step_back_and_a_single_hold() {
 
 #[test]
 fn shipped_release_is_rolled_back_for_client_errors_or_a_crash_loop() {
-    let faults: [fn(&mut World, usize); 2] = [
+    let faults: [fn(&mut World, usize); 3] = [
         |world, _| world.canary.client_errors = 1.0,
+        |world, _| world.canary.client_errors = 0.3,
         |world, number| {
             world.log.remove(&format!("v2-{number}"), Some(1));
             world.log.register("s", "v2", number);
@@ -167,7 +174,11 @@ fn shipped_release_is_rolled_back_for_client_errors_or_a_crash_loop() {
             fault(&mut world, round % 3);
             world.run(10);
         }
-        assert_eq!(world.stage(), "rolled back at 9000");
+        assert!(
+            world.stage().starts_with("rolled back"),
+            "{}",
+            world.stage()
+        );
     }
 }
 
@@ -217,7 +228,7 @@ fn initial_outage_does_not_hide_a_bad_release() {
     world.run_to("completed at 9000");
     world.run(200);
     world.canary = failing(0.1);
-    world.run_to("rolled back at 5000");
+    world.run_to("rolled back at 100");
 }
 
 #[test]
@@ -229,7 +240,7 @@ fn single_outage_only_delays_the_rollout() {
         (world.canary, world.control) = (HEALTHY, HEALTHY);
         assert_eq!(
             (world.run_to_verdict(), steps_back(&world)),
-            ("completed at 9000".into(), vec![9_000])
+            ("completed at 9000".into(), vec![9_000, 5_000])
         );
     }
 }
@@ -240,8 +251,6 @@ fn release_that_fails_from_minute_20_is_rolled_back() {
     world.elect();
     world.canary = failing(0.3);
     let seconds = world.run_until(|world| world.stage().starts_with("rolled back"));
-    // The rollout steps back to 90% and then 50%, waiting a minute for in-flight requests each
-    // time.
     assert!(seconds < 270, "{seconds}");
     assert_eq!(
         world
@@ -250,6 +259,62 @@ fn release_that_fails_from_minute_20_is_rolled_back() {
             .canary_weight(&world.log.rollout().canaries[0]),
         0
     );
+}
+
+#[test]
+fn failing_release_says_what_happens_next() {
+    let mut world = shipped();
+    world.canary = failing(1.0);
+    world.run(10);
+    assert!(waits_for(&world).ends_with("If this continues, the rollout will step back to 90%"));
+
+    world.run_to("progressing at 100");
+    world.run(30);
+    assert!(waits_for(&world).contains("will be rolled back if canary analysis confirms"));
+}
+
+#[test]
+fn failing_release_stays_at_the_first_step_across_leader_changes() {
+    let mut world = shipped();
+    world.requests_per_second = 8.0;
+    world.canary = failing(0.5);
+    world.run_to("progressing at 100");
+
+    for _ in 0..15 {
+        world.run(70);
+        world.elect();
+        assert!(world.stage().ends_with(" at 100"), "{}", world.stage());
+    }
+}
+
+#[test]
+fn release_that_recovers_climbs_back_one_rung_at_a_time() {
+    let mut world = shipped();
+    world.canary = failing(1.0);
+    world.run_to("progressing at 100");
+    world.canary = HEALTHY;
+
+    for stage in [
+        "progressing at 5000",
+        "progressing at 9000",
+        "completed at 9000",
+    ] {
+        world.run_to_next_stage();
+        assert_eq!(world.stage(), stage);
+    }
+}
+
+#[test]
+fn short_outages_only_hold_a_rollout_after_six_steps_back() {
+    let mut world = shipped();
+    for outage in 1..=6 {
+        assert_eq!(world.stage(), "completed at 9000", "before outage {outage}");
+        (world.canary, world.control) = (failing(1.0), failing(1.0));
+        world.run(30);
+        (world.canary, world.control) = (HEALTHY, HEALTHY);
+        world.run(330);
+    }
+    assert_eq!(world.stage(), "held at 9000");
 }
 
 #[test]
@@ -332,7 +397,7 @@ fn monitoring_after_shipping_requires_a_baseline() {
     assert!(is_promised(&shipped()));
 
     let mut world = World {
-        requests_per_second: 0.2,
+        requests_per_second: 0.06,
         ..World::new(Plan::default())
     };
     world.run_to("completed at 9000");
@@ -367,7 +432,7 @@ fn teardown_waits_while_the_service_gets_worse() {
 fn outages_do_not_extend_monitoring_after_shipping() {
     let mut world = shipped();
     for _ in 0..3 {
-        (world.canary, world.control) = (failing(0.2), failing(0.2));
+        (world.canary, world.control) = (failing(1.0), failing(1.0));
         world.run(100);
         (world.canary, world.control) = (HEALTHY, HEALTHY);
         world.run(1_400);

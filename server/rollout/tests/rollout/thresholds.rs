@@ -231,7 +231,7 @@ fn low_traffic_bake_does_not_pass_if_every_25th_request_fails() {
 #[test]
 fn errors_from_early_in_a_bake_still_count_after_a_leader_change() {
     let traffic = Traffic::new(1, 0, |request| {
-        request.fail_if((60.0..90.0).contains(&request.second));
+        request.fail_if((60.0..70.0).contains(&request.second));
     });
     let run = traffic.bake_after_switch(10, |run| {
         if run.moment().minute == 4.0 {
@@ -239,10 +239,11 @@ fn errors_from_early_in_a_bake_still_count_after_a_leader_change() {
         }
     });
 
-    // It takes 50 minutes for 30 errors to fall to the threshold of 1%.
+    // The outage is too short for a step back. It takes over 16 minutes for 10 errors to fall
+    // to the threshold of 1%.
     let summary = run.summary();
     assert!(
-        summary.state != State::Passed || summary.minute >= 50.0,
+        summary.state != State::Passed || summary.minute >= 16.0,
         "{summary:?}"
     );
 }

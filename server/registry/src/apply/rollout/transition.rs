@@ -84,8 +84,11 @@ impl Registry {
                 self.raise_share(at, rollout, step, finding, change)?
             }
             Move::Return if is_running => {
-                let step = rollout.stepped_back_from.ok_or(RolloutRejection::Changed)?;
-                self.raise_share(at, rollout, step, finding, change)?
+                let step = rollout.return_target().ok_or(RolloutRejection::Changed)?;
+                let origin = rollout.stepped_back_from;
+                let output = self.raise_share(at, rollout, step, finding, change)?;
+                rollout.stepped_back_from = origin.filter(|origin| *origin > step);
+                output
             }
             Move::StepBack if rollout.state != State::Paused => {
                 let step = self.check_step_back(rollout)?;
@@ -96,10 +99,6 @@ impl Registry {
             Move::TryRollBack if is_running && rollout.step > Some(0) => {
                 self.check_roll_back(rollout)?;
 
-                // Make the current step the one to return to if this trial rollback fails.
-                // `go_to_step` would otherwise keep the higher step saved by an earlier step back,
-                // and the canary would end up with more traffic than it has now.
-                rollout.stepped_back_from = None;
                 let forced = Change {
                     force: true,
                     ..change.clone()

@@ -122,6 +122,17 @@ impl Plan {
         bake.unwrap_or_default() as u32
     }
 
+    /// Returns whether a rollout stops at `step` when it steps back or returns.
+    ///
+    /// There are up to three such *rungs*:
+    ///
+    /// - The last step before 100%, which limits the damage if the old release no longer works.
+    /// - The bake step, where both releases are equally loaded.
+    /// - The first step, where the canary can do the least harm.
+    pub fn is_rung(&self, step: u32) -> bool {
+        step == 0 || step == self.bake_step() || self.share(step + 1) == WHOLE
+    }
+
     /// Returns the plan for a bake that starts at `share`. Steps below `share` are kept so that the
     /// bake can step back.
     pub(crate) fn starting_at(&self, share: u32) -> Self {

@@ -47,7 +47,7 @@ pub(crate) static CASES: &[Case] = &[
     Case {
         bucket: |draw, other| with_user(9_500, 0.3, draw, other),
         monitored_until: 45.0,
-        ..case("fails the tenant with bucket 9,500", Held(90), THIRD_STEP_BACK, fail_tenant)
+        ..case("fails the tenant with bucket 9,500", Held(90), Has(clause!(Clause::SteppedBackTooOften(6))), fail_tenant)
     },
     Case {
         bucket: |draw, other| with_user(50, 0.3, draw, other),

@@ -297,6 +297,98 @@ fn shares_since_shipping(outcome: &Outcome) -> &[u32] {
     &shares[shipped.unwrap()..]
 }
 
+/// Plays each scene on a few services with at least `rate_min` req/s, and checks every outcome.
+#[track_caller]
+fn check(scenes: &[Scene], rate_min: f64, is_correct: impl Fn(&Outcome) -> bool) {
+    let mut services = healthy_services(0, 4, &(rate_min..rate_min + 10.0));
+    // Recovery takes longer if many requests are streams. The docs table includes such services.
+    services
+        .iter_mut()
+        .for_each(|(_, service)| service.streams = 0.0);
+
+    for scene in scenes {
+        for outcome in scene.play(&services) {
+            assert!(is_correct(&outcome), "{}: {outcome:?}", scene.0);
+        }
+    }
+}
+
+fn is_rolled_back_within(outcome: &Outcome, seconds: f64) -> bool {
+    seconds_until_back(outcome) <= seconds
+        && outcome.is_rolled_back()
+        && shares_since_shipping(outcome).iter().rev().is_sorted()
+}
+
+#[test]
+fn traffic_leaves_a_failing_release_within_seconds() {
+    check(&[FAILS_EVERYTHING], 8.0, |outcome| {
+        is_rolled_back_within(outcome, 40.0)
+    });
+    check(&[FAILS_HALF], 8.0, |outcome| {
+        is_rolled_back_within(outcome, 90.0)
+    });
+    check(&[HANGS], 8.0, |outcome| {
+        is_rolled_back_within(outcome, 70.0)
+    });
+}
+
+#[test]
+fn harm_stops_and_the_release_never_regains_all_traffic() {
+    let scenes = [FAILS_A_TENTH, NOT_FOUND, SHEDS_LOAD, EJECTION, BAD_MACHINE];
+    check(&scenes, 3.0, |outcome| {
+        !outcome.is_still_harmful && !shares_since_shipping(outcome)[1..].contains(&100)
+    });
+    check(&[OVERLOADS_DEPENDENCY], 3.0, |outcome| {
+        !outcome.is_still_harmful
+    });
+}
+
+#[test]
+fn hold_for_one_bad_machine_names_the_instance() {
+    check(&[BAD_MACHINE], 3.0, |outcome| {
+        outcome
+            .summary
+            .message
+            .contains("trimtab instance drain s v2-0")
+    });
+}
+
+#[test]
+fn trying_a_broken_old_release_costs_little() {
+    check(&[OLD_IS_DEAD, OLD_HANGS, OUTAGE_AND_DEAD], 3.0, |outcome| {
+        outcome.outage_seconds < 15.0 && !outcome.is_rolled_back()
+    });
+}
+
+#[test]
+fn traffic_comes_back_from_a_weak_old_release() {
+    check(&[OLD_IS_WEAK, TIMEOUTS_AND_WEAK], 3.0, |outcome| {
+        outcome.summary.shares.last() >= Some(&50)
+    });
+}
+
+#[test]
+fn shared_outage_is_not_blamed_on_either_release() {
+    // In turn: late timeouts look like missing traffic, an outage is still growing at the step
+    // back, and the old release's errors are excluded as a cold start.
+    for (scene, seed) in [
+        (SHARED_TIMEOUTS, 1_005),
+        (SHARED_TIMEOUTS, 1_063),
+        (SHORT_OUTAGES, 1_088),
+    ] {
+        let outcomes = scene.play(&healthy_services(seed, 1, &RATES));
+        assert!(!outcomes[0].summary.was_held(), "{seed}: {outcomes:?}");
+    }
+}
+
+#[test]
+fn healthy_release_ends_up_with_all_traffic() {
+    let scenes = [SCANNER, SHARED_OUTAGE, SHARED_TIMEOUTS, SHORT_OUTAGES];
+    check(&scenes, 3.0, |outcome| {
+        outcome.summary.shares.last() == Some(&100)
+    });
+}
+
 /// Set `TRIMTAB_BLESS=1` to update the table.
 #[test]
 #[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]

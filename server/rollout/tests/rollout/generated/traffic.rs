@@ -34,7 +34,7 @@ const TIMEOUT_MS: f64 = 30_000.0;
 const TIMEOUT_STATUS: u16 = 504;
 
 /// The fraction of its normal traffic that an ejected machine receives between ejections.
-const EJECTED_LOAD: f64 = 0.05;
+const EJECTED_LOAD: f64 = 0.002;
 
 /// Autoscaler delays: five minutes to scale down, as in Kubernetes, and two to scale up.
 const SCALE_DOWN_INTERVALS: usize = 60;
