@@ -43,7 +43,6 @@ pub struct RolloutCheckpoint {
     pub dependency_intervals: u32,
     #[prost(bool, tag = "19")]
     pub is_trial: bool,
-    /// Whether the last step back was for an outage that had lasted less than a minute.
     #[prost(bool, tag = "22")]
     pub is_early_step_back: bool,
 }
