@@ -43,8 +43,8 @@ pub struct RolloutCheckpoint {
     pub dependency_intervals: u32,
     #[prost(bool, tag = "19")]
     pub is_trial: bool,
-    #[prost(bool, tag = "22")]
-    pub is_early_step_back: bool,
+    #[prost(uint32, tag = "22")]
+    pub early_steps_back: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RolloutFinding {

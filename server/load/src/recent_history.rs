@@ -211,7 +211,9 @@ impl RecentHistory {
             since_change: (comparable_slices < slices.len())
                 .then(|| build_windows(slices, comparable_slices, now)),
             before_switch: switch.and_then(|switch| switch.before.clone()),
-            old_error_rate: switch.map(|switch| switch.old_error_rate),
+            old_error_rate: switch
+                .map(|switch| switch.old_error_rate)
+                .filter(|rate| rate.requests > 0),
             solo: solo.unwrap_or_default(),
         }
     }

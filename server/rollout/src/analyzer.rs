@@ -30,10 +30,15 @@ use crate::queries::{Queries, QuerySubject, QueryTarget};
 use crate::reason::{Clause, Reason};
 use crate::sides::Sides;
 use crate::signals::EVIDENCE_THRESHOLD;
-use crate::step::{self, INTERVALS_PER_MINUTE, LONG_WINDOW, Phase, Step, TREND, WAIT_MAX};
+use crate::step::{
+    self, INTERVALS_PER_MINUTE, LONG_WINDOW, Phase, SETTLING, Step, TREND, WAIT_MAX,
+};
 
 /// How long after shipping a rollout can still step back.
 const STEP_BACK_SECONDS: u32 = 3_600;
+
+/// Maximum number of intervals for a step that's being repeated after a step back.
+const REPEATED_STEP_MAX: u32 = 10 * INTERVALS_PER_MINUTE;
 
 /// Request count at which a low-traffic step stops getting extra time to collect data.
 const COLLECTION_REQUESTS_MAX: u64 = 4_000;
@@ -367,12 +372,16 @@ impl Analyzer {
             Action::StepBack => {
                 state.step_back_reason = reason.render(rollout).message;
                 state.is_trial = false;
-                state.is_early_step_back = reason.is_outage();
+                if reason.is_outage() {
+                    // The limit keeps a lost proposal from being counted twice.
+                    state.early_steps_back = state.early_steps_back.min(state.steps_back) + 1;
+                }
                 (Move::StepBack, reason)
             }
             Action::TryRollBack => {
                 state.step_back_reason = reason.render(rollout).message;
                 state.is_trial = true;
+                state.is_rollback_unsafe = false;
                 (Move::TryRollBack, reason.and(Clause::Trial))
             }
             Action::Return => {
@@ -497,7 +506,14 @@ impl Analyzer {
         let is_stepped_back = rollout.stepped_back_from.is_some();
         if state.healthy_intervals >= WAIT_MAX && !is_stepped_back && !rollout.is_bake() {
             state.steps_back = 0;
+            state.early_steps_back = 0;
             state.dependency_intervals = 0;
+        }
+
+        // A control that struggled may only have been cold, so try it again in the next incident.
+        let has_recovered = rollout.has_all_traffic() && state.healthy_intervals >= SETTLING;
+        if has_recovered && !moves::has_stepped_back_too_often(state) {
+            state.is_rollback_unsafe = false;
         }
 
         // Traffic during an outage can't show that the canary is healthy, so restart the step once
@@ -523,7 +539,10 @@ impl Analyzer {
         let blocker = |action| find_blocker(registry, rollout, action);
         let state = &self.state;
         let step = self.step(rollout);
-        let needed_intervals = step.map_or(0, |step| step.intervals);
+        let mut needed_intervals = step.map_or(0, |step| step.intervals);
+        if rollout.stepped_back_from.is_some() {
+            needed_intervals = needed_intervals.min(REPEATED_STEP_MAX);
+        }
         let has_minute_of_data = self
             .services
             .iter()
@@ -568,10 +587,12 @@ impl Analyzer {
         waits_for: Option<&Reason>,
     ) -> Option<Reason> {
         let monitoring_intervals = step::intervals_for(&rollout.plan, STEP_BACK_SECONDS);
-        let is_monitoring_over = self
-            .services
-            .iter()
-            .any(|service| service.clock().intervals_since_shipping >= monitoring_intervals);
+        // A release that has just regained all traffic may be about to fail again.
+        let is_monitoring_over = self.state.elapsed_intervals >= WAIT_MAX
+            && self
+                .services
+                .iter()
+                .any(|service| service.clock().intervals_since_shipping >= monitoring_intervals);
         let cannot_analyze = self
             .services
             .iter()

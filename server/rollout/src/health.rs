@@ -40,6 +40,9 @@ const SERVICE_ERROR_THRESHOLD: Threshold = Threshold::new(2.0, 0.01);
 /// An error rate this far above the service's threshold is an outage, which can't wait a minute.
 const OUTAGE_MARGIN: f64 = 0.25;
 
+/// Minimum share, in basis points, that a shipped release keeps in an early step back.
+const EARLY_STEP_BACK_SHARE_MIN: u32 = 7_500;
+
 /// An error rate that is an outage whatever the baseline would have been.
 const OUTAGE_RATE_WITHOUT_BASELINE: f64 = 0.5;
 
@@ -112,6 +115,8 @@ struct Period {
     sides: Sides<ErrorsAndLatency>,
     failed: Sides<Breakdown>,
     unsuccessful: Sides<Breakdown>,
+    /// Completed requests, whereas `unsuccessful` counts the requests that started.
+    completed: Sides<f64>,
     canary_in_flight_change: f64,
     /// Whether any of the control's errors were excluded as cold-start errors.
     is_control_cold: bool,
@@ -174,15 +179,14 @@ impl Health {
             return;
         }
 
-        // Exclude overload statuses, since a single end user can trigger any number of 429s.
-        let count_faults = |side, fault, settings: &Settings| {
-            let is_excluded =
-                |method: &str, row: &Row| settings.ignores(method) || row.status.is_overload();
-            let by_instance = context.ready[side].len() > 1;
-            interval.sides[side].faults(fault, by_instance, is_excluded)
-        };
-        let failed =
-            Sides::from_fn(|side| count_faults(side, Fault::Failure, &self.settings.failures));
+        let by_instance = |side: Side| context.ready[side].len() > 1;
+        let failed = Sides::from_fn(|side| {
+            // Exclude overload statuses, since a single end user can trigger any number of 429s.
+            let is_excluded = |method: &str, row: &Row| {
+                self.settings.failures.ignores(method) || row.status.is_overload()
+            };
+            interval.sides[side].faults(Fault::Failure, by_instance(side), is_excluded)
+        });
 
         let service_failures = Sides::from_fn(|side| {
             let traffic = &interval.sides[side];
@@ -204,15 +208,21 @@ impl Health {
             };
             failures.all - outlier - unreachable
         });
-        let unsuccessful = Sides::from_fn(|side| {
+
+        // These include overload statuses, which is how a weak control refuses its share.
+        let mut unsuccessful = Sides::from_fn(|side| {
+            let is_excluded = |method: &str, _: &Row| self.settings.successes.ignores(method);
+            interval.sides[side].faults(Fault::Unsuccessful, by_instance(side), is_excluded)
+        });
+        let completed = unsuccessful.as_ref().map(|faults| faults.all.requests);
+        for side in Side::BOTH {
             // Add the change in in-flight requests, so that requests count when they start. Errors
             // are reported immediately, but successful streams are only reported on completion,
             // which would skew the rate after a shift.
-            let mut faults = count_faults(side, Fault::Unsuccessful, &self.settings.successes);
+            let faults = &mut unsuccessful[side].all;
             let in_flight_change = interval.sides[side].in_flight_change.round();
-            faults.all.requests = (faults.all.requests + in_flight_change).max(faults.all.total);
-            faults
-        });
+            faults.requests = (faults.requests + in_flight_change).max(faults.total);
+        }
 
         if self.is_baseline_period(context) {
             let control = &interval.sides.control;
@@ -243,6 +253,7 @@ impl Health {
             sides,
             failed,
             unsuccessful,
+            completed,
             canary_in_flight_change: interval.sides.canary.in_flight_change,
             is_control_cold: interval.sides.control.cold_start_errors > 0,
         };
@@ -419,7 +430,8 @@ impl Health {
 
     /// Detects an outage while there is no control to compare with under similar load.
     ///
-    /// A quarter of a minute is enough, because the resulting step back is small and easily undone.
+    /// A quarter of a minute is enough, unless stepping back would move a lot of traffic to a control
+    /// that has been idle.
     fn find_outage(&self, context: &Context<'_>) -> Option<Service> {
         if context.step.phase != Phase::FullTraffic && !context.step.relies_on_baseline {
             return None;
@@ -430,17 +442,27 @@ impl Health {
             Some(baseline) => threshold.above(baseline) + OUTAGE_MARGIN,
             None => OUTAGE_RATE_WITHOUT_BASELINE,
         };
-        let quarter = self.window.last(INTERVALS_PER_QUARTER);
-        let is_sustained = quarter.len() == INTERVALS_PER_QUARTER as usize
-            && quarter
-                .map(|period| period.service.failures.mean())
-                .all(|rate| rate > Some(limit));
+        let rollout = context.rollout;
+        let is_large_move = rollout.has_all_traffic()
+            && rollout
+                .step_back_target()
+                .map(|step| rollout.plan.share(step))
+                < Some(EARLY_STEP_BACK_SHARE_MIN);
+        let count = if is_large_move {
+            INTERVALS_PER_MINUTE
+        } else {
+            INTERVALS_PER_QUARTER
+        };
+
+        let mut periods = self.window.last(count);
+        let is_sustained = periods.len() == count as usize
+            && periods.all(|period| period.service.failures.mean() > Some(limit));
         if !is_sustained {
             return None;
         }
 
         // At low traffic, look further back for enough errors.
-        let failures = (INTERVALS_PER_QUARTER..=SETTLING)
+        let failures = (count..=SETTLING)
             .map(|count| self.sum_last(count).failures)
             .find(|failures| failures.total >= FAILURES_MIN as f64)?;
         (failures.mean()? > limit).then_some(Service::Outage {
@@ -615,9 +637,9 @@ impl Health {
 /// The release then can't look healthy because its requests hang, or because it's finishing streams
 /// from an earlier step.
 fn unsuccessful_rate<'a>(periods: impl Iterator<Item = &'a Period> + Clone, side: Side) -> Tally {
-    let completed: Tally = periods.clone().map(|period| period.failed[side].all).sum();
+    let completed: f64 = periods.clone().map(|period| period.completed[side]).sum();
     let started: Tally = periods.map(|period| period.unsuccessful[side].all).sum();
-    Tally::new(started.total, started.requests.min(completed.requests))
+    Tally::new(started.total, started.requests.min(completed))
 }
 
 impl ErrorsAndLatency {

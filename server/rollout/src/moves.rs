@@ -18,11 +18,9 @@ use crate::reason::{Clause, Reason};
 use crate::sides::Side;
 use crate::step::{FAIR_COMPARISON, Phase, SETTLING, Step, TREND, WAIT_MAX, wait_limit};
 
-/// Number of times a rollout can step back before it's held for an operator.
+/// Number of times a rollout can step back before it's held for an operator. A step back for a short
+/// outage counts as half, since it's cheaper and more often a coincidence.
 const STEPS_BACK_MAX: u32 = 3;
-
-/// The same limit for a short outage, which is cheaper to sit through and more often a coincidence.
-const EARLY_STEPS_BACK_MAX: u32 = 6;
 
 /// A wait that never times out into a hold.
 const WAIT_INDEFINITELY: Action = Action::Wait(u32::MAX);
@@ -38,7 +36,7 @@ pub(crate) struct Findings {
     /// The release that appears to be within the baseline thresholds while the other exceeds them.
     /// This needs less evidence than `only_degraded_side`.
     pub(crate) unaffected_side: Option<Side>,
-    /// Whether the control has recently served a fair part of its requests.
+    /// Whether the control has recently served requests, and doesn't look worse than the canary.
     pub(crate) is_control_working: bool,
     /// Whether a step back showed the canary to be failing, and it hasn't recovered since.
     pub(crate) awaits_verdict: bool,
@@ -228,12 +226,10 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         .services
         .iter()
         .any(|service| service.only_degraded_side == Some(Side::Canary));
-    let are_controls_working = inputs
-        .services
-        .iter()
-        .all(|service| service.is_control_working);
-    let is_control_untested =
-        inputs.checkpoint.is_stepping_back && !is_only_canary_degraded && !are_controls_working;
+    let is_control_untested = inputs.checkpoint.is_stepping_back
+        && inputs.services.iter().any(|service| {
+            service.only_degraded_side != Some(Side::Canary) && !service.is_control_working
+        });
 
     // Don't step back if only the control looks degraded. At low traffic, a broken control degrades
     // the service long before the difference from the canary is significant. After a step back, the
@@ -290,12 +286,7 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
 /// Row 4, continued: hold a rollout that keeps stepping back.
 fn stepped_back_too_often(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let checkpoint = inputs.checkpoint;
-    let limit = if checkpoint.is_early_step_back {
-        EARLY_STEPS_BACK_MAX
-    } else {
-        STEPS_BACK_MAX
-    };
-    if !inputs.is_stepped_back() || checkpoint.steps_back < limit {
+    if !inputs.is_stepped_back() || !has_stepped_back_too_often(checkpoint) {
         return None;
     }
 
@@ -307,6 +298,10 @@ fn stepped_back_too_often(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         Action::Hold,
         reason.and(Clause::SteppedBackTooOften(checkpoint.steps_back)),
     ))
+}
+
+pub(crate) fn has_stepped_back_too_often(checkpoint: &RolloutCheckpoint) -> bool {
+    2 * checkpoint.steps_back >= 2 * STEPS_BACK_MAX + checkpoint.early_steps_back
 }
 
 /// Row 5: wait while the canary is suspected but not proven worse.

@@ -41,7 +41,7 @@ pub(crate) struct StoredState {
     pub(crate) retiring: Vec<GroupName>,
     /// See [`Registry::rollback_candidates`].
     pub(crate) rollback_candidates: BTreeMap<GroupName, Option<TooFewReady>>,
-    /// Whether the canary has all traffic again because a step back showed the control to be worse.
+    /// Whether the canary has all traffic, and its rollout has found the control to be worse.
     pub(crate) is_rollback_unsafe: bool,
     pub(crate) has_sources: bool,
     /// Groups that have had a rolling update since the latest route change.
@@ -105,7 +105,9 @@ impl StoredState {
                 .and_then(|rollout| alarms::rollout::bypass_alarm(rollout, service)),
             rollback_candidates: registry.rollback_candidates(name),
             is_rollback_unsafe: newest.is_some_and(|rollout| {
-                rollout.has_all_traffic() && stored_checkpoint(rollout).is_rollback_unsafe
+                let checkpoint = stored_checkpoint(rollout);
+                rollout.has_all_traffic()
+                    && (checkpoint.is_rollback_unsafe || checkpoint.has_warned)
             }),
             has_sources: registry.has_owning_source(name),
             updated_groups: updates

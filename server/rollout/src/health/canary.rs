@@ -80,17 +80,29 @@ impl Health {
         Some(Service::OnlyCanaryFails(Sides::new(canary, control)))
     }
 
-    /// Returns whether the control has recently served a fair part of its requests.
+    /// Returns whether the control can be given more traffic while the service is degraded.
+    ///
+    /// It must have served a fair part of its recent requests, and not look worse than the canary.
     pub(crate) fn is_control_working(&self) -> bool {
-        self.abnormal_rate(self.control_faults())
-            .is_some_and(|rate| rate < WORKING_FAULT_RATE_MAX)
+        // A service without traffic mustn't block the other services in its rollout.
+        if self.window.iter().len() == 0 {
+            return true;
+        }
+
+        let rate = self.abnormal_rate(self.control_faults());
+        rate.is_some_and(|rate| rate < WORKING_FAULT_RATE_MAX) && !self.control_looks_worse()
     }
 
     /// Returns the canary's unsuccessful requests, without an outlying instance or bucket set.
     fn canary_faults(&self, count: u32) -> Tally {
-        let periods = self.comparable_periods(count);
-        let faults: Breakdown = periods.map(|period| &period.unsuccessful.canary).sum();
-        faults.without_outlier()
+        let faults = self.comparable_periods(count).map(|period| {
+            if self.settings.successes.is_ignored {
+                &period.failed.canary
+            } else {
+                &period.unsuccessful.canary
+            }
+        });
+        faults.sum::<Breakdown>().without_outlier()
     }
 
     fn control_faults(&self) -> Tally {
@@ -106,7 +118,8 @@ impl Health {
 
     fn is_clearly_higher(&self, faults: Tally, other: Tally) -> bool {
         let rates = self.abnormal_rate(faults).zip(self.abnormal_rate(other));
-        rates.is_some_and(|(rate, other)| rate > THRESHOLD.above(other))
+        let threshold = THRESHOLD.at_least(self.settings.successes.threshold);
+        rates.is_some_and(|(rate, other)| rate > threshold.above(other))
             && faults.to_rate().p_value_above(other.to_rate()) < ALPHA
     }
 

@@ -24,6 +24,9 @@ const OUTWEIGHED_FAULT_RATE_MAX: f64 = 0.05;
 /// Threshold for the service's non-success rate after a step back, relative to the rate before it.
 const STEP_BACK_FAULT_THRESHOLD: Threshold = Threshold::new(1.25, 0.01);
 
+/// A degraded control blocks further steps back at this multiple of the canary's latency.
+const SLOWER_RATIO: f64 = 1.5;
+
 /// Significance level (Fisher's test) at which a worse control blocks a step back.
 const BLOCK_STEP_BACK_ALPHA: f64 = 0.2;
 
@@ -198,6 +201,18 @@ impl Health {
         }
     }
 
+    /// Returns whether the control has more faults or higher latency than the canary. This needs
+    /// little evidence, so it can stop further steps back but doesn't undo one.
+    pub(super) fn control_looks_worse(&self) -> bool {
+        let is_slower = self.last_minute().is_some_and(|minute| {
+            let latency = minute.map(|values| values.latency.mean()).both();
+            self.exceeds_baseline_threshold(minute.control)
+                && latency.is_some_and(|latency| latency.control > SLOWER_RATIO * latency.canary)
+        });
+        let faults = self.compare_sides(SETTLING);
+        is_slower || faults.exceeds(STEP_BACK_FAULT_THRESHOLD, BLOCK_STEP_BACK_ALPHA)
+    }
+
     /// Compares the releases over the last `count` intervals.
     fn compare_sides(&self, count: u32) -> ReleaseComparison {
         let periods = self.window.last(count);
@@ -238,10 +253,15 @@ impl Health {
 
 impl ReleaseComparison {
     fn is_control_worse(&self, alpha: f64) -> bool {
+        self.exceeds(CONTROL_FAULT_THRESHOLD, alpha)
+    }
+
+    /// Returns whether the control's impact significantly exceeds `threshold`.
+    fn exceeds(&self, threshold: Threshold, alpha: f64) -> bool {
         self.p_value < alpha
             && self
                 .impact
                 .both()
-                .is_some_and(|impact| impact.control > CONTROL_FAULT_THRESHOLD.above(impact.canary))
+                .is_some_and(|impact| impact.control > threshold.above(impact.canary))
     }
 }

@@ -13,7 +13,7 @@ use crate::interval::{Interval, ReleaseTraffic};
 use crate::settings::Settings;
 use crate::sides::Side;
 use crate::statistics::tally::Tally;
-use crate::step::{DECAY, INTERVALS_PER_MINUTE, LONG_WINDOW};
+use crate::step::{DECAY, INTERVALS_PER_MINUTE, LONG_WINDOW, Phase};
 
 /// Successes have fallen once they're this far below normal. The required drop is closer to the
 /// maximum at low traffic, where a smaller one could be noise.
@@ -86,10 +86,10 @@ impl Successes {
         let have_fallen = self.recent.mean() < Some(baseline * (1.0 - drop));
         let extra_errors = client_errors - self.baseline_client_errors.mean().unwrap_or(0.0);
 
-        // Freeze the baseline while client errors are replacing successes. Otherwise, a bake that
-        // can't step back would come to treat the errors as normal and pass.
+        // Freeze the baseline while client errors are replacing successes. Otherwise, the errors
+        // would come to look normal, and the release would pass or get all traffic back.
         let are_replaced_by_errors = have_fallen && extra_errors > baseline * DROP_MIN;
-        let is_baseline_frozen = are_replaced_by_errors && context.step.relies_on_baseline;
+        let is_baseline_frozen = are_replaced_by_errors && context.step.phase > Phase::Bake;
         if !is_baseline_frozen {
             self.baseline = self.baseline * DECAY + Tally::new(successes, 1.0);
             self.baseline_client_errors =

@@ -67,7 +67,8 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
             percent(*share)
         ),
         Clause::ControlUntested => {
-            "the old release will only get more traffic once its requests start to succeed".into()
+            "the old release is failing too, so it won't get more traffic until it does better"
+                .into()
         }
         Clause::AwaitingVerdict => {
             "the new release will be rolled back if canary analysis confirms the problem".into()

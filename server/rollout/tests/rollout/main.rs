@@ -25,6 +25,7 @@ mod noisy_service;
 mod queries;
 mod recorded_requests;
 mod recordings;
+mod recovery;
 mod registry;
 mod releases;
 mod responses;

@@ -17,7 +17,7 @@ fn with_shared_database() -> World {
     }
 }
 
-fn shipped() -> World {
+pub(crate) fn shipped() -> World {
     let mut world = World::small(3, HEALTHY);
     world.run(1_200);
     assert_eq!(world.stage(), "completed at 9000");
@@ -25,17 +25,11 @@ fn shipped() -> World {
 }
 
 /// Returns the target share of each step back so far.
-fn steps_back(world: &World) -> Vec<u32> {
+pub(crate) fn steps_back(world: &World) -> Vec<u32> {
     let all = world.log.rollout().notifications.clone().into_iter();
     all.filter(|change| change.kind == NotificationKind::SteppedBack)
         .map(|change| change.share)
         .collect()
-}
-
-/// Returns the message that `status` shows while the rollout waits.
-fn waits_for(world: &World) -> String {
-    let checkpoint = world.controller.checkpoint(world.log.rollout().id);
-    checkpoint.unwrap().waits_for.unwrap().message
 }
 
 #[test]
@@ -259,62 +253,6 @@ fn release_that_fails_from_minute_20_is_rolled_back() {
             .canary_weight(&world.log.rollout().canaries[0]),
         0
     );
-}
-
-#[test]
-fn failing_release_says_what_happens_next() {
-    let mut world = shipped();
-    world.canary = failing(1.0);
-    world.run(10);
-    assert!(waits_for(&world).ends_with("If this continues, the rollout will step back to 90%"));
-
-    world.run_to("progressing at 100");
-    world.run(30);
-    assert!(waits_for(&world).contains("will be rolled back if canary analysis confirms"));
-}
-
-#[test]
-fn failing_release_stays_at_the_first_step_across_leader_changes() {
-    let mut world = shipped();
-    world.requests_per_second = 8.0;
-    world.canary = failing(0.5);
-    world.run_to("progressing at 100");
-
-    for _ in 0..15 {
-        world.run(70);
-        world.elect();
-        assert!(world.stage().ends_with(" at 100"), "{}", world.stage());
-    }
-}
-
-#[test]
-fn release_that_recovers_climbs_back_one_rung_at_a_time() {
-    let mut world = shipped();
-    world.canary = failing(1.0);
-    world.run_to("progressing at 100");
-    world.canary = HEALTHY;
-
-    for stage in [
-        "progressing at 5000",
-        "progressing at 9000",
-        "completed at 9000",
-    ] {
-        world.run_to_next_stage();
-        assert_eq!(world.stage(), stage);
-    }
-}
-
-#[test]
-fn short_outages_only_hold_a_rollout_after_six_steps_back() {
-    let mut world = shipped();
-    for outage in 1..=6 {
-        assert_eq!(world.stage(), "completed at 9000", "before outage {outage}");
-        (world.canary, world.control) = (failing(1.0), failing(1.0));
-        world.run(30);
-        (world.canary, world.control) = (HEALTHY, HEALTHY);
-        world.run(330);
-    }
-    assert_eq!(world.stage(), "held at 9000");
 }
 
 #[test]

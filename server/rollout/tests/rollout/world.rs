@@ -20,7 +20,7 @@ use trimtab_rollout::{Controller, Decision, stored_checkpoint};
 
 use crate::registry::Log;
 
-/// How a release of service "s" behaves. Other services' releases are always healthy.
+/// How a release of service "s" behaves. Other services' canaries are always healthy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Release {
     /// Fraction of requests that fail.
@@ -104,6 +104,8 @@ pub(crate) struct World {
     pub(crate) alarms: AlarmsByService,
     pub(crate) canary: Release,
     pub(crate) control: Release,
+    /// The control of every service other than "s".
+    pub(crate) other_control: Release,
     /// Maps the canary's share to an additional error rate for both releases.
     pub(crate) shared_failures: fn(f64) -> f64,
     pub(crate) history: History,
@@ -167,6 +169,7 @@ impl World {
             alarms: AlarmsByService::new(),
             canary: HEALTHY,
             control: HEALTHY,
+            other_control: HEALTHY,
             seconds: 0,
             teardowns: Vec::new(),
             reason: Reason::default(),
@@ -313,7 +316,11 @@ impl World {
                 ("v2", share, self.canary),
                 ("v1", 1.0 - share, self.control),
             ] {
-                let mut release = if name == "s" { release } else { HEALTHY };
+                let mut release = match (name, group) {
+                    ("s", _) => release,
+                    (_, "v1") => self.other_control,
+                    _ => HEALTHY,
+                };
                 release.error_rate += (self.shared_failures)(share);
                 let ready = service.instances().filter(|instance| {
                     instance.group().as_str() == group && instance.status() == Status::Ready

@@ -47,7 +47,7 @@ pub(crate) static CASES: &[Case] = &[
     Case {
         bucket: |draw, other| with_user(9_500, 0.3, draw, other),
         monitored_until: 45.0,
-        ..case("fails the tenant with bucket 9,500", Held(90), Has(clause!(Clause::SteppedBackTooOften(6))), fail_tenant)
+        ..case("fails the tenant with bucket 9,500", Held(90), Has(clause!(Clause::SteppedBackTooOften(4..=6))), fail_tenant)
     },
     Case {
         bucket: |draw, other| with_user(50, 0.3, draw, other),
@@ -75,6 +75,15 @@ pub(crate) static CASES: &[Case] = &[
         extra_check: |summary| summary.shares.ends_with(&[100, 90, 100]) && summary.notifications.contains(&ControlDegraded),
         monitored_until: 45.0,
         ..case("ships, then a migration breaks the control and a dependency goes down", Shipped, CONTROL_WAS_WORSE, |request| {
+            let minutes = request.at.shipped_for.unwrap_or(0.0);
+            let is_unavailable = (3.0..5.0).contains(&minutes) || (7.0..9.0).contains(&minutes);
+            request.respond_if(is_unavailable || !request.is_canary && minutes > 1.0, 500);
+        })
+    },
+    Case {
+        extra_check: |summary| summary.shares.ends_with(&[100, 90, 100, 90, 100]),
+        monitored_until: 45.0,
+        ..case("the same, but the dependency's second outage is a separate incident", Shipped, CONTROL_FAILS, |request| {
             let minutes = request.at.shipped_for.unwrap_or(0.0);
             let is_unavailable = (3.0..5.0).contains(&minutes) || (12.0..14.0).contains(&minutes);
             request.respond_if(is_unavailable || !request.is_canary && minutes > 1.0, 500);

@@ -77,8 +77,9 @@ pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
         let has_just_shipped = at
             .shipped_for
             .is_some_and(|minutes| minutes < MINUTES_AFTER_SHIPPING);
-        if at.minute >= MINUTES && !is_in_progress && !has_just_shipped && suspect_moves.is_empty()
-        {
+        let has_just_moved = at.at_share_for <= HARMLESS_MINUTES && at.minute < 3.0 * MINUTES;
+        let is_settled = !is_in_progress && !has_just_shipped && !has_just_moved;
+        if at.minute >= MINUTES && is_settled && suspect_moves.is_empty() {
             return Outcome {
                 summary: run.summary(),
                 is_still_harmful: last_harmful_minute > at.minute - HARMLESS_MINUTES,

@@ -103,6 +103,17 @@ const OLD_IS_WEAK: Scene = Scene(
         add(service, Control, overload(random.random_range(0.3..0.6)));
     },
 );
+const OLD_SHEDS_LOAD: Scene = Scene(
+    "The same, but the old release returns 429",
+    |service, random| {
+        let effect = Effect::Overload {
+            fraction: random.random_range(0.3..0.6),
+            status: 429,
+        };
+        add(service, Canary, errors(0.3));
+        add(service, Control, effect);
+    },
+);
 const OLD_HAS_SHRUNK: Scene = Scene(
     "Fails every request, and the old release has shrunk",
     |service, _| {
@@ -150,7 +161,7 @@ const SHORT_OUTAGES: Scene = Scene("Healthy, in three such outages", |service, r
     add_short_outages(service, random, 3);
 });
 
-const SCENES: [Scene; 22] = [
+const SCENES: [Scene; 23] = [
     FAILS_EVERYTHING,
     FAILS_HALF,
     FAILS_A_TENTH,
@@ -164,6 +175,7 @@ const SCENES: [Scene; 22] = [
     OLD_IS_DEAD,
     OLD_HANGS,
     OLD_IS_WEAK,
+    OLD_SHEDS_LOAD,
     OLD_HAS_SHRUNK,
     HEALTHY,
     SCANNER,
@@ -362,9 +374,11 @@ fn trying_a_broken_old_release_costs_little() {
 
 #[test]
 fn traffic_comes_back_from_a_weak_old_release() {
-    check(&[OLD_IS_WEAK, TIMEOUTS_AND_WEAK], 3.0, |outcome| {
-        outcome.summary.shares.last() >= Some(&50)
-    });
+    check(
+        &[OLD_IS_WEAK, OLD_SHEDS_LOAD, TIMEOUTS_AND_WEAK],
+        3.0,
+        |outcome| outcome.summary.shares.last() >= Some(&50),
+    );
 }
 
 #[test]
