@@ -106,7 +106,7 @@ fn format_progress(rollout: &Rollout, at: &str) -> String {
         && let Some(basis_points) = rollout.stepped_back_from_basis_points
     {
         let previous_share = Percent::from_basis_points(basis_points);
-        format!("STEPPED BACK to {share} from {previous_share}")
+        format!("STEPPED BACK from {previous_share}, now at {share}")
     } else if is_waiting {
         format!("waiting {at}")
     } else {

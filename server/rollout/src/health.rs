@@ -242,10 +242,11 @@ impl Health {
 
         let mut service = ErrorsAndLatency::sum([sides.canary, sides.control].into_iter());
         service.failures += Tally::new(1.0, 1.0) * interval.unroutable_requests as f64;
-        service.failures.total +=
-            self.state
-                .successes
-                .record(context, interval, &self.settings.successes);
+        let successes = &mut self.state.successes;
+        let client_errors = successes.record(context, interval, &self.settings.successes);
+        // Unlike other client errors, 429s aren't among the service's requests yet.
+        let uncounted = (interval.requests() as f64 - service.failures.requests).max(0.0);
+        service.failures += Tally::new(client_errors, client_errors.min(uncounted));
         self.state.step_failures += service.failures;
 
         let mut period = Period {

@@ -406,11 +406,11 @@ fn proceed(inputs: &Inputs<'_>) -> ActionWithReason {
             return (Action::Return, Reason::new(Cause::None, Clause::Recovered));
         }
 
-        let reason = Reason::new(
-            Cause::ServiceWorse,
-            Clause::Text(checkpoint.step_back_reason.clone()),
+        let clause = Clause::AwaitingRecovery(checkpoint.step_back_reason.clone());
+        return (
+            Action::Wait(WAIT_MAX),
+            Reason::new(Cause::ServiceWorse, clause),
         );
-        return (Action::Wait(WAIT_MAX), reason.and(Clause::AwaitingRecovery));
     }
 
     if inputs.is_complete && rollout.is_live() {
@@ -459,7 +459,10 @@ fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWi
     let reject =
         |substitute, reason: Reason, clauses| (substitute, reason.and(to_blocked_clause(clauses)));
 
-    if let Some(control) = inputs.worse_control() {
+    if let Some(mut control) = inputs.worse_control() {
+        if inputs.rollout.has_all_traffic() {
+            control = control.and(Clause::ControlIsIdle);
+        }
         return reject(action_if_unsafe, reason, control.clauses);
     }
     let has_failed_trial = needs_trial && checkpoint.is_trial;

@@ -33,7 +33,8 @@ pub enum Clause {
     AwaitingCallers,
     AwaitingCheck(u32),
     PlannedPause(u32),
-    AwaitingRecovery,
+    /// Contains the reason for the step back.
+    AwaitingRecovery(String),
     Recovered,
     Trial,
     StepBackUndone,
@@ -48,6 +49,7 @@ pub enum Clause {
     /// A rollback is blocked for these reasons.
     RollbackBlocked(Vec<Clause>),
     ControlWasWorse,
+    ControlIsIdle,
     ReportOnly,
     /// Preformatted text from the registry or a stored verdict.
     Text(String),

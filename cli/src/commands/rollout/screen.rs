@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use trimtab_admin::percent::{Percent, TOTAL_BASIS_POINTS};
-use trimtab_proto::v1::{Rollout, RolloutState, RolloutTarget, SignalVerdict};
+use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState, RolloutTarget, SignalVerdict};
 
 use crate::output::format::{author, format_age, format_seconds};
 use crate::output::rollout::{
@@ -33,8 +33,11 @@ pub(super) fn render_with_detail(rollout: &Rollout, uses_tls: bool, detail: Deta
     text += &wrapped(&format!("{} {}:", noun(rollout), rollout.id), DIM, &started);
 
     text += &render_steps(rollout);
-    for target in &rollout.targets {
-        text += &analysis::render(rollout, target, detail);
+    // A completed rollout shows its bake's verdicts, which would contradict a current problem.
+    if !is_failing_since_completion(rollout) {
+        for target in &rollout.targets {
+            text += &analysis::render(rollout, target, detail);
+        }
     }
     text += &render_check_output(rollout);
 
@@ -43,6 +46,10 @@ pub(super) fn render_with_detail(rollout: &Rollout, uses_tls: bool, detail: Deta
         text += &wrapped("step back:", PLAIN, when);
     }
     text + &render_safety(rollout) + &render_warnings(rollout) + &render_suggestions(rollout)
+}
+
+fn is_failing_since_completion(rollout: &Rollout) -> bool {
+    rollout.can_step_back && rollout.cause() == RolloutCause::ServiceWorse
 }
 
 /// Renders the result of a change. Dry runs omit the suggested commands, since the state shown is
@@ -162,7 +169,7 @@ fn render_rollback_safety(rollout: &Rollout) -> String {
     }
 
     let message = format!(
-        "{} can handle all traffic",
+        "{} has enough ready instances for all traffic",
         format_controls(rollout, |_| true)
     );
     wrapped("rollback:", PLAIN, &message)
@@ -293,9 +300,9 @@ fn suggestions(rollout: &Rollout) -> Vec<Suggestion> {
     }
 }
 
-/// Suggests a teardown for each control, unless the rollout tears them down automatically.
+/// Suggests a teardown for each control, unless it's automatic or the control may be needed.
 fn suggest_teardowns(rollout: &Rollout) -> Vec<Suggestion> {
-    if rollout.plan().teardown_after.is_some() {
+    if rollout.plan().teardown_after.is_some() || is_failing_since_completion(rollout) {
         return Vec::new();
     }
 
@@ -330,7 +337,7 @@ steps: 1% 5% [25%] 50% 90% 100%
 pass: error-rate, latency
 skipped: service
 evidence: 0% of what is needed to confirm a higher error rate and roll back
-rollback: v41 can handle all traffic
+rollback: v41 has enough ready instances for all traffic
   trimtab rollout pause catalog v42  to stay at this step
   trimtab rollout abort catalog v42  to roll back
 "
@@ -387,7 +394,23 @@ rollback: v41 cannot handle all traffic: too few ready instances
         (rollout.step, rollout.stepped_back_from_basis_points) = (Some(0), Some(5_000));
         let shown = plain(&rollout);
         assert!(
-            shown.starts_with("catalog: v42 STEPPED BACK to 1% from 50%\n"),
+            shown.starts_with("catalog: v42 STEPPED BACK from 50%, now at 1%\n"),
+            "{shown}"
+        );
+    }
+
+    #[test]
+    fn failing_completed_rollout_shows_no_passes_or_teardown() {
+        let mut rollout = rollout();
+        rollout.set_state(RolloutState::Completed);
+        rollout.can_step_back = true;
+        assert!(plain(&rollout).contains("trimtab teardown"));
+
+        rollout.set_cause(RolloutCause::ServiceWorse);
+        let shown = plain(&rollout);
+        assert!(shown.contains("trimtab rollout abort"), "{shown}");
+        assert!(
+            !shown.contains("trimtab teardown") && !shown.contains("pass:"),
             "{shown}"
         );
     }

@@ -165,6 +165,10 @@ fn release_that_gets_slow_after_the_switch_is_rolled_back() {
     let output = deploy.expect(ROLLED_BACK, "v1");
     assert_contains_in_order(
         &output,
-        &["v2 PASSED", "STEPPED BACK to 90%", "ROLLED BACK"],
+        &[
+            "v2 PASSED",
+            "STEPPED BACK from 100%, now at 90%",
+            "ROLLED BACK",
+        ],
     );
 }

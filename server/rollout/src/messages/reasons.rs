@@ -45,13 +45,13 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
             "the {}% step passed and is listed in --pause-at",
             percent(*share)
         ),
-        Clause::AwaitingRecovery => {
-            format!(
-                "the new release will get more traffic once this step has passed and the service \
-                 has been healthy for {settling_time}"
-            )
-        }
-        Clause::Recovered => format!("the service has been healthy for {settling_time}"),
+        Clause::AwaitingRecovery(reason) => format!(
+            "the service has recovered, and the new release will get more traffic once this step \
+             passes. Earlier, {reason}"
+        ),
+        Clause::Recovered => format!(
+            "the new release regained traffic after the service was healthy for {settling_time}"
+        ),
         Clause::Trial => format!(
             "the new release will be rolled back once the old one has carried the traffic for {}",
             describe_time(&rollout.plan, INTERVALS_PER_MINUTE)
@@ -61,13 +61,20 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
             "stepping back didn't help, so canary traffic isn't the cause. Check whether the \
              canary holds a lock or runs a background job",
         ),
-        Clause::MayStepBack(share) => format!(
-            "if this continues, the {} will step back to {}%",
-            rollout.noun(),
-            percent(*share)
-        ),
+        Clause::MayStepBack(share) => {
+            let condition = if rollout.has_all_traffic() {
+                "if this continues"
+            } else {
+                "if this continues and the old release does no worse"
+            };
+            let (noun, share) = (rollout.noun(), percent(*share));
+            format!("{condition}, the {noun} will step back to {share}%")
+        }
         Clause::ControlUntested => {
-            "the old release is failing too, so it won't get more traffic until it does better"
+            "the old release won't get more traffic until it does better".into()
+        }
+        Clause::ControlIsIdle => {
+            "the old release has had no traffic since then. If you've fixed it, roll back manually"
                 .into()
         }
         Clause::AwaitingVerdict => {

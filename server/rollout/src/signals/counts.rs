@@ -362,6 +362,10 @@ impl Counts {
         let count = method
             .and_then(|method| self.state.methods.get(method))
             .unwrap_or(&self.state.all);
+        if count.step.canary.all.requests == 0.0 {
+            let finding = NoData::NoCanaryRequests { excluded: 0 };
+            assessment = Assessment::new(Classification::WorseCount, finding);
+        }
         if count.all_steps.total > count.step.canary.all.total {
             assessment.add_finding(Errors::WithEarlierSteps(count.all_steps));
         }

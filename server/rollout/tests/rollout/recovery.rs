@@ -40,6 +40,14 @@ fn failing_release_says_what_happens_next() {
 }
 
 #[test]
+fn blocked_step_back_says_that_the_old_release_is_untested() {
+    let mut world = shipped();
+    (world.canary, world.control) = (failing(0.5), failing(1.0));
+    world.run(300);
+    assert!(waits_for(&world).ends_with("If you've fixed it, roll back manually"));
+}
+
+#[test]
 fn failing_release_stays_at_the_first_step_across_leader_changes() {
     let mut world = shipped();
     world.requests_per_second = 8.0;

@@ -356,6 +356,20 @@ fn harm_stops_and_the_release_never_regains_all_traffic() {
 }
 
 #[test]
+fn release_that_returns_429_recovers_like_any_other() {
+    let throttles = Scene("Returns 429 for every request", |service, _| {
+        let effect = Effect::Errors {
+            fraction: 1.0,
+            status: 429,
+        };
+        add(service, Canary, effect);
+    });
+    check(&[throttles], 8.0, |outcome| {
+        is_rolled_back_within(outcome, 40.0)
+    });
+}
+
+#[test]
 fn hold_for_one_bad_machine_names_the_instance() {
     check(&[BAD_MACHINE], 3.0, |outcome| {
         outcome
