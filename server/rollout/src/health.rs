@@ -200,8 +200,9 @@ impl Health {
             // Requests that couldn't reach one release went to the other, so they aren't
             // service-wide errors.
             let unreachable = Tally::new(1.0, 1.0) * traffic.load.unreachable as f64;
-            // At 100%, callers only name the instance for failed requests. An ejected instance would
-            // look like a healthy peer, and the instance that serves its traffic like an outlier.
+            // At 100%, callers only name the instance for failed requests. An ejected instance
+            // would look like a healthy peer, and the instance that serves its traffic like an
+            // outlier.
             let outlier = match context.step.phase {
                 Phase::FullTraffic => Tally::default(),
                 _ => outliers.outlier_tally(failures),
@@ -216,12 +217,7 @@ impl Health {
         });
         let completed = unsuccessful.as_ref().map(|faults| faults.all.requests);
         for side in Side::BOTH {
-            // Add the change in in-flight requests, so that requests count when they start. Errors
-            // are reported immediately, but successful streams are only reported on completion,
-            // which would skew the rate after a shift.
-            let faults = &mut unsuccessful[side].all;
-            let in_flight_change = interval.sides[side].in_flight_change.round();
-            faults.requests = (faults.requests + in_flight_change).max(faults.total);
+            interval.sides[side].count_when_started(&mut unsuccessful[side].all);
         }
 
         if self.is_baseline_period(context) {
@@ -431,8 +427,8 @@ impl Health {
 
     /// Detects an outage while there is no control to compare with under similar load.
     ///
-    /// A quarter of a minute is enough, unless stepping back would move a lot of traffic to a control
-    /// that has been idle.
+    /// A quarter of a minute is enough, unless stepping back would move a lot of traffic to a
+    /// control that has been idle.
     fn find_outage(&self, context: &Context<'_>) -> Option<Service> {
         if context.step.phase != Phase::FullTraffic && !context.step.relies_on_baseline {
             return None;

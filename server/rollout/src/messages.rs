@@ -134,8 +134,8 @@ impl<'a> MessageFormatter<'a> {
                 failures.requests,
             ),
             Service::OnlyCanaryFails(faults) => format!(
-                "at least {:.0} of {:.0} requests to {service} {canary} were unsuccessful, compared \
-                 with {:.0} of {:.0} for {}",
+                "at least {:.0} of {:.0} requests to {service} {canary} were unsuccessful, \
+                 compared with {:.0} of {:.0} for {}",
                 faults.canary.total,
                 faults.canary.requests,
                 faults.control.total,

@@ -18,8 +18,8 @@ use crate::reason::{Clause, Reason};
 use crate::sides::Side;
 use crate::step::{FAIR_COMPARISON, Phase, SETTLING, Step, TREND, WAIT_MAX, wait_limit};
 
-/// Number of times a rollout can step back before it's held for an operator. A step back for a short
-/// outage counts as half, since it's cheaper and more often a coincidence.
+/// Number of times a rollout can step back before it's held for an operator. A step back for a
+/// short outage counts as half, since it's cheaper and more often a coincidence.
 const STEPS_BACK_MAX: u32 = 3;
 
 /// A wait that never times out into a hold.

@@ -182,12 +182,7 @@ impl Counts {
             let is_ignored = |method: &str, _: &Row| self.settings.ignores(method);
             let mut faults = sample.faults(self.fault, ready.len() > 1, is_ignored);
             self.outliers[side].record(&faults, sample.unattributed_requests(), ready);
-
-            // Add the change in in-flight requests, so that requests count when they start. Errors
-            // are reported immediately, but successful streams are only reported on completion,
-            // which would skew the rate after a shift.
-            faults.all.requests =
-                (faults.all.requests + sample.in_flight_change.round()).max(faults.all.total);
+            sample.count_when_started(&mut faults.all);
             faults
         });
 
