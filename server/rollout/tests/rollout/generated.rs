@@ -45,6 +45,9 @@ const COLUMNS: [Range<f64>; 6] = [
 /// Held-out seeds for the published tables. The analysis was never tuned on them.
 const DOCS_SEEDS: Range<u64> = 1_000_000..1_002_000;
 
+/// How many of those runs may make a move that does lasting harm, however they're deployed.
+const HARMFUL_MOVES_MAX: usize = 11;
+
 struct Rollout {
     seed: u64,
     service: Service,
@@ -192,7 +195,9 @@ fn docs_tables_match_the_generated_services() {
 
     compare_with_docs(TABLE_HEADER, &table(&rollouts));
     compare_with_docs(script::TABLE_HEADER, &script::table(&rollouts, &scripts));
-    assert!(script::harmful_moves(&scripts) <= script::harmful_moves(&rollouts));
+    for runs in [&rollouts, &scripts] {
+        assert!(script::harmful_moves(runs) <= HARMFUL_MOVES_MAX);
+    }
 }
 
 fn compare_with_docs(head: &str, table: &str) {
