@@ -33,6 +33,9 @@ const BLOCK_STEP_BACK_ALPHA: f64 = 0.2;
 /// Significance level (Fisher's test) at which a harmful step back is undone.
 const UNDO_STEP_BACK_ALPHA: f64 = 0.01;
 
+/// The same level for the comparison at the first step, which is repeated throughout an outage.
+const FIRST_STEP_ALPHA: f64 = 1e-3;
+
 /// Each release's rate of unsuccessful requests when the control was last found worse.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct UnsuccessfulRates {
@@ -195,7 +198,7 @@ impl Health {
             // The canary now has too few requests in any one minute to show that the control can't
             // carry its share.
             self.settled_windows()
-                .find_map(|count| compare(count, UNDO_STEP_BACK_ALPHA))
+                .find_map(|count| compare(count, FIRST_STEP_ALPHA))
         } else {
             None
         }
