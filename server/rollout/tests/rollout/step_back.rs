@@ -168,11 +168,7 @@ fn shipped_release_is_rolled_back_for_client_errors_or_a_crash_loop() {
             fault(&mut world, round % 3);
             world.run(10);
         }
-        assert!(
-            world.stage().starts_with("rolled back"),
-            "{}",
-            world.stage()
-        );
+        assert_eq!(world.stage(), "rolled back at 100");
     }
 }
 
