@@ -583,10 +583,7 @@ impl Analysis {
         findings.worse_control = problem.map(|problem| {
             Reason::new(Cause::ControlWorse, Clause::Found(service(), vec![problem]))
         });
-        findings.only_degraded_side = self.health.only_degraded_side(context);
-        findings.unaffected_side = self.health.unaffected_side();
-        findings.is_control_working = self.health.is_control_working();
-        findings.awaits_verdict = self.health.state.canary_problem.is_some();
+        findings.conditions = self.health.conditions(context);
     }
 
     fn durable_state(&self) -> DurableState {

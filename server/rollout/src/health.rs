@@ -9,6 +9,7 @@
 
 mod baseline;
 mod canary;
+mod condition;
 mod control;
 mod successes;
 
@@ -24,6 +25,7 @@ use trimtab_registry::route::WHOLE;
 
 use self::baseline::Baseline;
 pub(crate) use self::baseline::REQUESTS_MIN;
+pub(crate) use self::condition::Condition;
 use self::successes::Successes;
 use crate::assessment::{Assessment, Classification, Context, metric};
 use crate::finding::{NoData, Service};
@@ -32,7 +34,7 @@ use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally};
-use crate::step::{FAIR_COMPARISON, INTERVALS_PER_MINUTE, Phase, SETTLING, interval_seconds};
+use crate::step::{INTERVALS_PER_MINUTE, Phase, SETTLING, interval_seconds};
 
 /// Threshold for the service-wide error rate, relative to the baseline.
 const SERVICE_ERROR_THRESHOLD: Threshold = Threshold::new(2.0, 0.01);
@@ -92,7 +94,7 @@ pub(crate) struct HealthCheckpoint {
     control_problem: Option<control::UnsuccessfulRates>,
     /// Set from when a step back shows that only the canary is failing, until the canary recovers.
     #[prost(message, optional, tag = "11")]
-    pub(crate) canary_problem: Option<canary::UnsuccessfulRequests>,
+    canary_problem: Option<canary::UnsuccessfulRequests>,
     /// Recent unsuccessful requests across both releases.
     #[prost(message, required, tag = "6")]
     recent_unsuccessful: Tally,
@@ -278,7 +280,7 @@ impl Health {
             minute
         };
 
-        if self.window.last(SETTLING).len() == SETTLING as usize {
+        if self.has_intervals(SETTLING) {
             self.state.before_step_back = None;
             let recent_failures = self.sum_last(SETTLING).failures;
             let baseline = &mut self.state.baseline;
@@ -385,46 +387,6 @@ impl Health {
         }
     }
 
-    /// Returns the release that exceeded the baseline thresholds throughout the last minute,
-    /// provided the other release had traffic and stayed within them.
-    pub(crate) fn only_degraded_side(&self, context: &Context<'_>) -> Option<Side> {
-        if self.find_failing_canary(context).is_some() {
-            return Some(Side::Canary);
-        }
-
-        let is_comparable = context.rollout.stepped_back_from.is_none()
-            || context.elapsed_intervals >= FAIR_COMPARISON;
-        if !is_comparable {
-            return None;
-        }
-
-        let minute = self.last_minute()?;
-        let exceeds_threshold = |values| self.exceeds_baseline_threshold(values);
-        let side = Side::BOTH.into_iter().find(|side| {
-            let other_release = minute[side.other()];
-            exceeds_threshold(minute[*side])
-                && other_release.failures.requests > 0.0
-                && !exceeds_threshold(other_release)
-        })?;
-        self.persists_for_a_minute(side, exceeds_threshold)
-            .then_some(side)
-    }
-
-    /// Returns the release that stayed within the baseline thresholds while the other recently
-    /// exceeded them. The excess doesn't have to be statistically significant.
-    pub(crate) fn unaffected_side(&self) -> Option<Side> {
-        let exceeds_threshold = |side: Side| {
-            [INTERVALS_PER_MINUTE, SETTLING].into_iter().any(|count| {
-                let values =
-                    ErrorsAndLatency::sum(self.window.last(count).map(|period| period.sides[side]));
-                self.exceeds_baseline_threshold(values)
-            })
-        };
-        Side::BOTH
-            .into_iter()
-            .find(|side| exceeds_threshold(side.other()) && !exceeds_threshold(*side))
-    }
-
     /// Detects an outage while there is no control to compare with under similar load.
     ///
     /// A quarter of a minute is enough, unless stepping back would move a lot of traffic to a
@@ -488,7 +450,7 @@ impl Health {
         count: u32,
         chunk_length: u32,
     ) -> Option<Service> {
-        if self.window.last(count).len() < count as usize {
+        if !self.has_intervals(count) {
             return None;
         }
         self.find_excess(context, count, chunk_length)
@@ -617,14 +579,18 @@ impl Health {
                 ErrorsAndLatency::sum(periods.map(|period| period.sides[side]))
             });
         let mut active_quarters = quarters.filter(|quarter| quarter.failures.requests > 0.0);
-        active_quarters.clone().count() >= ACTIVE_QUARTERS_MIN && active_quarters.all(has_problem)
+        self.has_intervals(INTERVALS_PER_MINUTE)
+            && active_quarters.clone().count() >= ACTIVE_QUARTERS_MIN
+            && active_quarters.all(has_problem)
     }
 
-    /// Returns each release's values for the last minute, or `None` in the step's first minute.
-    fn last_minute(&self) -> Option<Sides<ErrorsAndLatency>> {
-        let minute = self.window.last(INTERVALS_PER_MINUTE);
-        let sum = |side| ErrorsAndLatency::sum(minute.clone().map(|period| period.sides[side]));
-        (minute.len() == INTERVALS_PER_MINUTE as usize).then(|| Sides::from_fn(sum))
+    fn sum_side(&self, side: Side, count: u32) -> ErrorsAndLatency {
+        ErrorsAndLatency::sum(self.window.last(count).map(|period| period.sides[side]))
+    }
+
+    /// Returns whether this leader has seen `count` intervals with traffic in this step.
+    fn has_intervals(&self, count: u32) -> bool {
+        self.window.iter().len() >= count as usize
     }
 }
 

@@ -14,8 +14,9 @@ use trimtab_proto::internal::v1::RolloutCheckpoint;
 use trimtab_registry::rollout::{Cause, IfHeld, IfNoData, Rollout, State};
 
 use crate::assessment::Classification;
+use crate::health::Condition;
 use crate::reason::{Clause, Reason};
-use crate::sides::Side;
+use crate::sides::Sides;
 use crate::step::{FAIR_COMPARISON, Phase, SETTLING, Step, TREND, WAIT_MAX, wait_limit};
 
 /// Number of times a rollout can step back before it's held for an operator. A step back for a
@@ -31,15 +32,7 @@ pub(crate) struct Findings {
     pub(crate) signals: Vec<(Classification, Reason)>,
     /// Set if the control is the worse release, which makes a rollback unsafe.
     pub(crate) worse_control: Option<Reason>,
-    /// The release that exceeds the baseline thresholds, or `None` if both or neither do.
-    pub(crate) only_degraded_side: Option<Side>,
-    /// The release that appears to be within the baseline thresholds while the other exceeds them.
-    /// This needs less evidence than `only_degraded_side`.
-    pub(crate) unaffected_side: Option<Side>,
-    /// Whether the control has recently served requests, and doesn't look worse than the canary.
-    pub(crate) is_control_working: bool,
-    /// Whether a step back showed the canary to be failing, and it hasn't recovered since.
-    pub(crate) awaits_verdict: bool,
+    pub(crate) conditions: Sides<Condition>,
 }
 
 /// A dependency that is the likely cause of a service's errors.
@@ -220,63 +213,39 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         ));
     }
 
-    // Only keep stepping back if the control does better than the canary, or at least works. An
-    // outage could otherwise hide that a migration has broken the control.
-    let is_only_canary_degraded = inputs
-        .services
-        .iter()
-        .any(|service| service.only_degraded_side == Some(Side::Canary));
-    let is_control_untested = inputs.checkpoint.is_stepping_back
-        && inputs.services.iter().any(|service| {
-            service.only_degraded_side != Some(Side::Canary) && !service.is_control_working
-        });
-
-    // Don't step back if only the control looks degraded. At low traffic, a broken control degrades
-    // the service long before the difference from the canary is significant. After a step back, the
-    // canary would have too little traffic to ever show that the control is worse.
-    let may_be_control_only = inputs
-        .services
-        .iter()
-        .filter(|service| service.find(Classification::ServiceWorse).is_some())
-        .all(|service| service.unaffected_side == Some(Side::Canary));
-
-    // If the control looks healthy at the bake share, let the other signals reach a verdict. They'd
-    // have too little canary traffic at the first step.
-    let is_comparing = inputs.checkpoint.is_stepping_back
-        && inputs.phase() == Some(Phase::Bake)
-        && inputs.checkpoint.elapsed_intervals < FAIR_COMPARISON
-        && !is_only_canary_degraded
-        && inputs
-            .services
-            .iter()
-            .any(|service| service.unaffected_side == Some(Side::Control));
-    if is_comparing {
-        return Some((WAIT_INDEFINITELY, reason.and(Clause::AwaitingVerdict)));
-    }
-
     let is_at_first_step = rollout.step_back_target().is_none();
-    if is_at_first_step || is_control_untested || may_be_control_only {
-        let clause = if is_at_first_step && inputs.awaits_verdict() {
-            Clause::AwaitingVerdict
-        } else if may_be_control_only || !inputs.is_stepped_back() {
+    if is_at_first_step || inputs.any_service(Findings::control_looks_worse) {
+        let clause = if !inputs.is_stepped_back() || !inputs.has_degraded_canary() {
             Clause::WaitingAtStep
-        } else if is_at_first_step {
-            Clause::StepBackDidNotHelp
-        } else {
+        } else if !is_at_first_step {
             Clause::ControlUntested
+        } else if inputs.any_service(Findings::canary_looks_worse) {
+            Clause::AwaitingVerdict
+        } else {
+            Clause::StepBackDidNotHelp
         };
         return Some((Action::Wait(WAIT_MAX), reason.and(clause)));
     }
 
+    if inputs.any_service(|service| service.conditions.canary == Condition::Failing) {
+        return Some((Action::StepBack, reason));
+    }
+
+    // If the control looks healthy at the bake share, let the other signals reach a verdict. They'd
+    // have too little canary traffic at the first step.
+    if inputs.checkpoint.is_stepping_back
+        && inputs.phase() == Some(Phase::Bake)
+        && inputs.checkpoint.elapsed_intervals < FAIR_COMPARISON
+        && inputs.any_service(Findings::canary_looks_worse)
+    {
+        return Some((WAIT_INDEFINITELY, reason.and(Clause::AwaitingVerdict)));
+    }
+
     // If a dependency was changed and then started failing, it's a likelier cause than the canary.
-    // Give the dependency time to recover, unless only the canary is degraded.
     let has_dependency_changed = inputs
         .dependency
         .is_some_and(|dependency| dependency.change.is_some());
-    if has_dependency_changed
-        && !is_only_canary_degraded
-        && inputs.checkpoint.dependency_intervals < WAIT_MAX
-    {
+    if has_dependency_changed && inputs.checkpoint.dependency_intervals < WAIT_MAX {
         return Some((WAIT_INDEFINITELY, reason.and(Clause::WaitingForDependency)));
     }
 
@@ -379,7 +348,7 @@ fn evidence_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
 fn explain_next_move(inputs: &Inputs<'_>, reason: Reason) -> Reason {
     let rollout = inputs.rollout;
     let Some(step) = rollout.step_back_target() else {
-        return if inputs.awaits_verdict() {
+        return if inputs.is_stepped_back() && inputs.any_service(Findings::canary_looks_worse) {
             reason.and(Clause::AwaitingVerdict)
         } else {
             reason
@@ -494,7 +463,21 @@ impl Findings {
 
     /// Returns whether the control alone is degrading the service, in which case advancing helps.
     fn is_control_the_cause(&self) -> bool {
-        self.worse_control.is_some() && self.only_degraded_side == Some(Side::Control)
+        self.worse_control.is_some() && self.conditions.control == Condition::Failing
+    }
+
+    fn canary_looks_worse(&self) -> bool {
+        self.conditions.canary > self.conditions.control
+    }
+
+    /// Returns whether a step back could do harm, even if there's no proof of a worse control.
+    ///
+    /// At low traffic, a broken control degrades the service long before the difference from the
+    /// canary is significant. In a healthy service, a degraded control is probably just noise.
+    fn control_looks_worse(&self) -> bool {
+        let Sides { canary, control } = self.conditions;
+        let is_service_worse = self.find(Classification::ServiceWorse).is_some();
+        control > canary && (control > Condition::Degraded || is_service_worse)
     }
 }
 
@@ -524,8 +507,12 @@ impl Inputs<'_> {
         self.rollout.stepped_back_from.is_some()
     }
 
-    fn awaits_verdict(&self) -> bool {
-        self.services.iter().any(|service| service.awaits_verdict)
+    fn has_degraded_canary(&self) -> bool {
+        self.any_service(|service| service.conditions.canary > Condition::Healthy)
+    }
+
+    fn any_service(&self, predicate: impl Fn(&Findings) -> bool) -> bool {
+        self.services.iter().copied().any(predicate)
     }
 
     /// Returns whether the controls can be trusted with all traffic.

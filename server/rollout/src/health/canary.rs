@@ -18,10 +18,6 @@ use crate::step::SETTLING;
 /// wait for the count signals.
 const THRESHOLD: Threshold = Threshold::new(2.0, OUTAGE_MARGIN);
 
-/// The control counts as working below this non-success rate. It only has to show that it isn't
-/// broken, since it may be suffering from a dependency that the canary overloads.
-const WORKING_FAULT_RATE_MAX: f64 = 0.75;
-
 /// Significance level (Fisher's test) at which the canary counts as failing, or as recovered.
 const ALPHA: f64 = 1e-3;
 
@@ -80,19 +76,6 @@ impl Health {
         Some(Service::OnlyCanaryFails(Sides::new(canary, control)))
     }
 
-    /// Returns whether the control can be given more traffic while the service is degraded.
-    ///
-    /// It must have served a fair part of its recent requests, and not look worse than the canary.
-    pub(crate) fn is_control_working(&self) -> bool {
-        // A service without traffic mustn't block the other services in its rollout.
-        if self.window.iter().len() == 0 {
-            return true;
-        }
-
-        let rate = self.abnormal_rate(self.control_faults());
-        rate.is_some_and(|rate| rate < WORKING_FAULT_RATE_MAX) && !self.control_looks_worse()
-    }
-
     /// Returns the canary's unsuccessful requests, without an outlying instance or bucket set.
     fn canary_faults(&self, count: u32) -> Tally {
         let faults = self.comparable_periods(count).map(|period| {
@@ -105,7 +88,7 @@ impl Health {
         faults.sum::<Breakdown>().without_outlier()
     }
 
-    fn control_faults(&self) -> Tally {
+    pub(super) fn control_faults(&self) -> Tally {
         unsuccessful_rate(self.comparable_periods(SETTLING), Side::Control)
     }
 
@@ -124,7 +107,7 @@ impl Health {
     }
 
     /// Returns the non-success rate minus the service's normal redirects and client errors.
-    fn abnormal_rate(&self, faults: Tally) -> Option<f64> {
+    pub(super) fn abnormal_rate(&self, faults: Tally) -> Option<f64> {
         Some((faults.mean()? - self.state.baseline.client_fault_rate()).max(0.0))
     }
 }

@@ -24,6 +24,10 @@ const OUTWEIGHED_FAULT_RATE_MAX: f64 = 0.05;
 /// Threshold for the service's non-success rate after a step back, relative to the rate before it.
 const STEP_BACK_FAULT_THRESHOLD: Threshold = Threshold::new(1.25, 0.01);
 
+/// The control counts as working below this non-success rate. It only has to show that it isn't
+/// broken, since it may be suffering from a dependency that the canary overloads.
+const WORKING_FAULT_RATE_MAX: f64 = 0.75;
+
 /// A degraded control blocks further steps back at this multiple of the canary's latency.
 const SLOWER_RATIO: f64 = 1.5;
 
@@ -104,10 +108,7 @@ impl Health {
     ///
     /// The slowdown must last a full minute, because an idle control needs time to warm up.
     fn find_slow_control(&self) -> Option<Control> {
-        let latency = self
-            .last_minute()?
-            .map(|values| values.latency.mean())
-            .both()?;
+        let latency = self.last_minute_latency()?;
         let reference_latency = latency.canary.max(self.state.baseline.latency_ms?);
         let threshold = self.latency_threshold()?.above(reference_latency);
 
@@ -168,17 +169,19 @@ impl Health {
             self.find_control_behind_degradation(context)
         };
 
-        let state = &mut self.state;
         if let Some(regression) = regression {
-            state.control_fault_rate = regression.impact.control.unwrap_or(0.0);
+            self.state.control_fault_rate = regression.impact.control.unwrap_or(0.0);
             let Sides { canary, control } = regression.unsuccessful;
-            state.control_problem = Some(UnsuccessfulRates { canary, control });
+            self.state.control_problem = Some(UnsuccessfulRates { canary, control });
         } else if let Some(canary) = minute.impact.canary
-            && self.window.last(INTERVALS_PER_MINUTE).len() == INTERVALS_PER_MINUTE as usize
-            && minute.impact.control.unwrap_or(state.control_fault_rate)
+            && self.has_intervals(INTERVALS_PER_MINUTE)
+            && minute
+                .impact
+                .control
+                .unwrap_or(self.state.control_fault_rate)
                 <= CONTROL_FAULT_THRESHOLD.above(canary)
         {
-            state.control_problem = None;
+            self.state.control_problem = None;
         }
     }
 
@@ -204,16 +207,27 @@ impl Health {
         }
     }
 
-    /// Returns whether the control has more faults or higher latency than the canary. This needs
-    /// little evidence, so it can stop further steps back but doesn't undo one.
-    pub(super) fn control_looks_worse(&self) -> bool {
-        let is_slower = self.last_minute().is_some_and(|minute| {
-            let latency = minute.map(|values| values.latency.mean()).both();
-            self.exceeds_baseline_threshold(minute.control)
-                && latency.is_some_and(|latency| latency.control > SLOWER_RATIO * latency.canary)
-        });
+    /// Returns whether the control has served few of its requests, or looks worse than the canary.
+    /// This needs little evidence, so it can stop further steps back but doesn't undo one.
+    pub(super) fn is_control_unproven(&self) -> bool {
+        let rate = self.abnormal_rate(self.control_faults());
+        // A service without traffic mustn't block the other services in its rollout.
+        let may_be_broken =
+            rate.map_or(self.has_intervals(1), |rate| rate >= WORKING_FAULT_RATE_MAX);
+        let latency = self.last_minute_latency();
+        let is_slower = self.is_degraded(Side::Control, INTERVALS_PER_MINUTE)
+            && latency.is_some_and(|latency| latency.control > SLOWER_RATIO * latency.canary);
         let faults = self.compare_sides(SETTLING);
-        is_slower || faults.exceeds(STEP_BACK_FAULT_THRESHOLD, BLOCK_STEP_BACK_ALPHA)
+        may_be_broken
+            || is_slower
+            || faults.exceeds(STEP_BACK_FAULT_THRESHOLD, BLOCK_STEP_BACK_ALPHA)
+    }
+
+    /// Returns each release's mean latency, or `None` in the step's first minute.
+    fn last_minute_latency(&self) -> Option<Sides<f64>> {
+        Sides::from_fn(|side| self.sum_side(side, INTERVALS_PER_MINUTE).latency.mean())
+            .both()
+            .filter(|_| self.has_intervals(INTERVALS_PER_MINUTE))
     }
 
     /// Compares the releases over the last `count` intervals.
