@@ -359,11 +359,7 @@ impl Health {
         let sustained_excess = self
             .find_failing_canary(context)
             .map(Service::OnlyCanaryFails)
-            .or_else(|| {
-                self.find_sustained_excess(context, INTERVALS_PER_MINUTE, INTERVALS_PER_QUARTER)
-            })
-            .or_else(|| self.find_sustained_excess(context, SETTLING, INTERVALS_PER_MINUTE))
-            .or_else(|| self.find_excess_at_full_traffic(context))
+            .or_else(|| self.find_sustained_excess(context))
             .or_else(|| self.find_outage(context));
         let recent_excess = || {
             self.find_excess(context, INTERVALS_PER_QUARTER, INTERVALS_PER_QUARTER)
@@ -430,30 +426,21 @@ impl Health {
         })
     }
 
-    /// Finds a metric that exceeds its threshold in each third of the window, while the canary has
-    /// all traffic.
-    ///
-    /// A low-traffic service needs this long window for its errors to become significant. Below
-    /// 100%, the `error-rate` signal accumulates them instead.
-    fn find_excess_at_full_traffic(&self, context: &Context<'_>) -> Option<Service> {
-        let chunk_length = self.window.iter().len() as u32 / 3;
-        if context.step.phase != Phase::FullTraffic || chunk_length <= INTERVALS_PER_MINUTE {
-            return None;
-        }
-        self.find_excess(context, 3 * chunk_length, chunk_length)
-    }
+    /// Finds a metric that exceeds its threshold in every part of a window.
+    fn find_sustained_excess(&self, context: &Context<'_>) -> Option<Service> {
+        let mut windows = vec![(4, INTERVALS_PER_QUARTER), (3, INTERVALS_PER_MINUTE)];
 
-    /// Like [`Self::find_excess`], but returns `None` until the window holds `count` intervals.
-    fn find_sustained_excess(
-        &self,
-        context: &Context<'_>,
-        count: u32,
-        chunk_length: u32,
-    ) -> Option<Service> {
-        if !self.has_intervals(count) {
-            return None;
+        // A low-traffic service needs the whole step for its errors to become significant. Below
+        // 100%, the `error-rate` signal accumulates them instead.
+        let third = self.window.iter().len() as u32 / 3;
+        if context.step.phase == Phase::FullTraffic && third > INTERVALS_PER_MINUTE {
+            windows.push((3, third));
         }
-        self.find_excess(context, count, chunk_length)
+
+        windows
+            .into_iter()
+            .filter(|(parts, length)| self.has_intervals(parts * length))
+            .find_map(|(parts, length)| self.find_excess(context, parts * length, length))
     }
 
     /// Finds a metric that exceeds its threshold over the last `count` intervals, both overall and
@@ -539,6 +526,18 @@ impl Health {
     fn latency_threshold(&self) -> Option<Threshold> {
         let settings = &self.settings.latency;
         (!settings.is_ignored).then(|| LATENCY_ALARM_THRESHOLD.at_least(settings.threshold))
+    }
+
+    /// Returns whether one non-success rate significantly exceeds `threshold`, relative to another.
+    fn is_higher(&self, faults: Tally, other: Tally, threshold: Threshold, alpha: f64) -> bool {
+        let rates = self.abnormal_rate(faults).zip(self.abnormal_rate(other));
+        rates.is_some_and(|(rate, other)| rate > threshold.above(other))
+            && faults.p_value_above(other) < alpha
+    }
+
+    /// Returns the non-success rate minus the service's normal redirects and client errors.
+    fn abnormal_rate(&self, faults: Tally) -> Option<f64> {
+        Some((faults.mean()? - self.state.baseline.client_fault_rate()).max(0.0))
     }
 
     /// Returns both releases' unsuccessful requests over the last `count` intervals.

@@ -100,14 +100,7 @@ impl Health {
     }
 
     fn is_clearly_higher(&self, faults: Tally, other: Tally) -> bool {
-        let rates = self.abnormal_rate(faults).zip(self.abnormal_rate(other));
         let threshold = THRESHOLD.at_least(self.settings.successes.threshold);
-        rates.is_some_and(|(rate, other)| rate > threshold.above(other))
-            && faults.to_rate().p_value_above(other.to_rate()) < ALPHA
-    }
-
-    /// Returns the non-success rate minus the service's normal redirects and client errors.
-    pub(super) fn abnormal_rate(&self, faults: Tally) -> Option<f64> {
-        Some((faults.mean()? - self.state.baseline.client_fault_rate()).max(0.0))
+        self.is_higher(faults, other, threshold, ALPHA)
     }
 }

@@ -4,7 +4,7 @@ use prost::Message;
 use trimtab_load::rate::ALPHA;
 use trimtab_load::threshold::Threshold;
 
-use super::Health;
+use super::{Health, Period};
 use crate::assessment::{Classification, Context, ControlFeatureLoss};
 use crate::finding::Control;
 use crate::sides::{Side, Sides};
@@ -52,8 +52,7 @@ pub(super) struct UnsuccessfulRates {
 /// A comparison of the two releases over several intervals.
 #[derive(Clone, Copy)]
 struct ReleaseComparison {
-    /// Fraction of requests that were unsuccessful.
-    unsuccessful: Sides<f64>,
+    unsuccessful: Sides<Tally>,
     /// The non-success rate minus the service's normal redirects and client errors, or `None` if
     /// the release had no traffic.
     impact: Sides<Option<f64>>,
@@ -79,11 +78,7 @@ impl Health {
         bad_response_rate: f64,
         loss: Option<ControlFeatureLoss>,
     ) -> Option<Control> {
-        let canary_faults: Tally = self
-            .window
-            .last(INTERVALS_PER_MINUTE)
-            .map(|period| period.unsuccessful.canary.all)
-            .sum();
+        let canary_faults = self.unsuccessful_by_side(INTERVALS_PER_MINUTE).canary;
         let canary_impact = canary_faults.mean().unwrap_or(0.0) + bad_response_rate;
         if let Some(loss) = loss
             && loss.fraction > CONTROL_FAULT_THRESHOLD.above(canary_impact)
@@ -131,10 +126,7 @@ impl Health {
             return None;
         }
 
-        let last_minute: Sides<Tally> = Sides::from_fn(|side| {
-            let periods = self.window.last(INTERVALS_PER_MINUTE);
-            periods.map(|period| period.unsuccessful[side].all).sum()
-        });
+        let last_minute = self.unsuccessful_by_side(INTERVALS_PER_MINUTE);
 
         // If the canary has gotten worse since the step back, receiving less traffic can't be the
         // cause. Cap the canary's rate at `rate_before`, so that its extra errors don't undo the
@@ -144,16 +136,12 @@ impl Health {
         let capped_faults =
             last_minute.control + Tally::new(total.min(rate_before * requests), requests);
 
-        let client_fault_rate = self.state.baseline.client_fault_rate();
-        let threshold = STEP_BACK_FAULT_THRESHOLD.above(rate_before - client_fault_rate);
-        let is_worse = capped_faults.mean()? - client_fault_rate > threshold
-            && capped_faults.to_rate().p_value_above(before.to_rate()) < UNDO_STEP_BACK_ALPHA;
+        let threshold = STEP_BACK_FAULT_THRESHOLD;
+        let is_worse = self.is_higher(capped_faults, before, threshold, UNDO_STEP_BACK_ALPHA);
+        let after = self.sum_unsuccessful(INTERVALS_PER_MINUTE);
         is_worse.then(|| Control::HarmfulStepBack {
             before: before.to_rate().fraction(),
-            after: self
-                .sum_unsuccessful(INTERVALS_PER_MINUTE)
-                .to_rate()
-                .fraction(),
+            after: after.to_rate().fraction(),
         })
     }
 
@@ -163,15 +151,14 @@ impl Health {
     /// keeps its last known rate.
     pub(super) fn update_control_problem(&mut self, context: &Context<'_>) {
         let minute = self.compare_sides(INTERVALS_PER_MINUTE);
-        let regression = if minute.is_control_worse(ALPHA) {
-            Some(minute)
-        } else {
-            self.find_control_behind_degradation(context)
-        };
+        let regression = minute
+            .if_control_is_worse(ALPHA)
+            .or_else(|| self.find_control_behind_degradation(context));
 
         if let Some(regression) = regression {
             self.state.control_fault_rate = regression.impact.control.unwrap_or(0.0);
-            let Sides { canary, control } = regression.unsuccessful;
+            let faults = regression.unsuccessful;
+            let Sides { canary, control } = faults.map(|faults| faults.mean().unwrap_or(0.0));
             self.state.control_problem = Some(UnsuccessfulRates { canary, control });
         } else if let Some(canary) = minute.impact.canary
             && self.has_intervals(INTERVALS_PER_MINUTE)
@@ -191,10 +178,7 @@ impl Health {
             return None;
         }
 
-        let compare = |count, alpha| {
-            let comparison = self.compare_sides(count);
-            comparison.is_control_worse(alpha).then_some(comparison)
-        };
+        let compare = |count, alpha| self.compare_sides(count).if_control_is_worse(alpha);
         if context.rollout.stepped_back_from.is_none() {
             compare(SETTLING, BLOCK_STEP_BACK_ALPHA)
         } else if context.step.index == 0 {
@@ -230,47 +214,42 @@ impl Health {
             .filter(|_| self.has_intervals(INTERVALS_PER_MINUTE))
     }
 
+    /// Returns each release's unsuccessful requests, out of those that it started.
+    fn unsuccessful_by_side(&self, count: u32) -> Sides<Tally> {
+        Sides::from_fn(|side| {
+            let periods = self.window.last(count);
+            periods.map(|period| period.unsuccessful[side].all).sum()
+        })
+    }
+
     /// Compares the releases over the last `count` intervals.
     fn compare_sides(&self, count: u32) -> ReleaseComparison {
-        let periods = self.window.last(count);
-        let all_unsuccessful: Sides<Breakdown> = Sides::from_fn(|side| {
-            periods
-                .clone()
-                .map(|period| &period.unsuccessful[side])
-                .sum()
-        });
-        let all_failed: Sides<Breakdown> =
-            Sides::from_fn(|side| periods.clone().map(|period| &period.failed[side]).sum());
-
         // Exclude the control's worst instance or bucket set, so that one bad machine can't block
         // the rollback of a bad canary.
-        let unsuccessful = Sides::new(
-            all_unsuccessful.canary.all,
-            all_unsuccessful.control.without_worst(),
-        );
-        let failed = Sides::new(all_failed.canary.all, all_failed.control.without_worst());
-        let p_value = |sides: Sides<Tally>| {
-            sides
-                .control
-                .to_rate()
-                .p_value_above(sides.canary.to_rate())
+        let sum = |faults: fn(&Period) -> &Sides<Breakdown>| {
+            let faults = self.window.last(count).map(faults);
+            let canary: Tally = faults.clone().map(|faults| faults.canary.all).sum();
+            let control: Breakdown = faults.map(|faults| &faults.control).sum();
+            Sides::new(canary, control.without_worst())
         };
+        let unsuccessful = sum(|period| &period.unsuccessful);
+        let failed = sum(|period| &period.failed);
+        let p_value = |faults: Sides<Tally>| faults.control.p_value_above(faults.canary);
 
-        let client_fault_rate = self.state.baseline.client_fault_rate();
         ReleaseComparison {
             impact: Sides::from_fn(|side| {
-                let excess_rate = unsuccessful[side].mean()? - client_fault_rate;
-                Some(excess_rate.max(failed[side].mean().unwrap_or(0.0)))
+                let rate = self.abnormal_rate(unsuccessful[side])?;
+                Some(rate.max(failed[side].mean().unwrap_or(0.0)))
             }),
             p_value: p_value(unsuccessful).min(p_value(failed)),
-            unsuccessful: all_unsuccessful.map(|faults| faults.all.mean().unwrap_or(0.0)),
+            unsuccessful: self.unsuccessful_by_side(count),
         }
     }
 }
 
 impl ReleaseComparison {
-    fn is_control_worse(&self, alpha: f64) -> bool {
-        self.exceeds(CONTROL_FAULT_THRESHOLD, alpha)
+    fn if_control_is_worse(self, alpha: f64) -> Option<Self> {
+        self.exceeds(CONTROL_FAULT_THRESHOLD, alpha).then_some(self)
     }
 
     /// Returns whether the control's impact significantly exceeds `threshold`.

@@ -130,10 +130,9 @@ impl Totals {
     /// segment.
     pub(super) fn is_worse(&self) -> bool {
         let canary = self.canary.without_worst();
-        let control = self.control;
         self.threshold()
             .is_some_and(|threshold| canary.mean() > Some(threshold))
-            && canary.to_rate().p_value_above(control.to_rate()) < ALPHA
+            && canary.p_value_above(self.control) < ALPHA
     }
 
     /// Returns whether the canary is significantly worse than the control and could be above the
@@ -142,7 +141,7 @@ impl Totals {
         let canary = self.canary.without_outlier();
         self.threshold()
             .is_some_and(|threshold| canary.upper_bound() > threshold)
-            && canary.to_rate().p_value_above(self.control.to_rate()) < ALPHA
+            && canary.p_value_above(self.control) < ALPHA
     }
 
     pub(super) fn metric(&self, name: &str) -> Metric {

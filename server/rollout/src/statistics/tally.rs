@@ -72,6 +72,11 @@ impl Tally {
         (self.total + 3.0 + 2.0 * self.total.sqrt()) / self.requests
     }
 
+    /// Returns the p-value (Fisher's test) for this fault rate being higher than `other`.
+    pub(crate) fn p_value_above(self, other: Tally) -> f64 {
+        self.to_rate().p_value_above(other.to_rate())
+    }
+
     /// Rounds a fault tally to whole counts.
     pub(crate) fn to_rate(self) -> Rate {
         Rate {
