@@ -301,7 +301,10 @@ impl Analysis {
             let seconds = step::interval(plan).as_secs_f64();
             self.metrics
                 .end_interval(&mut interval, load, canary, &step, has_started, seconds);
-            self.record_in_flight_change(&mut interval, plan);
+            // Signals skip an empty interval, so leave its change for the next one.
+            if interval.requests() > 0 {
+                self.record_in_flight_change(&mut interval, plan);
+            }
 
             self.scraped = interval.scraped_loads(canary);
             self.bypass = if plan.allow_bypass {

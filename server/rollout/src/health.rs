@@ -11,6 +11,7 @@ mod baseline;
 mod canary;
 mod condition;
 mod control;
+mod faults;
 mod successes;
 
 use prost::Message;
@@ -26,6 +27,7 @@ use trimtab_registry::route::WHOLE;
 use self::baseline::Baseline;
 pub(crate) use self::baseline::REQUESTS_MIN;
 pub(crate) use self::condition::Condition;
+use self::faults::{Evidence, Faults};
 use self::successes::Successes;
 use crate::assessment::{Assessment, Classification, Context, metric};
 use crate::finding::{NoData, Service};
@@ -33,7 +35,7 @@ use crate::interval::Interval;
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
-use crate::statistics::tally::{Breakdown, Tally};
+use crate::statistics::tally::Tally;
 use crate::step::{INTERVALS_PER_MINUTE, Phase, SETTLING, interval_seconds};
 
 /// Threshold for the service-wide error rate, relative to the baseline.
@@ -90,11 +92,11 @@ pub(crate) struct HealthCheckpoint {
     #[prost(double, tag = "4")]
     control_fault_rate: f64,
     /// Set while the control has more unsuccessful requests than the canary.
-    #[prost(message, optional, tag = "10")]
-    control_problem: Option<control::UnsuccessfulRates>,
+    #[prost(message, optional, tag = "12")]
+    control_problem: Option<Evidence>,
     /// Set from when a step back shows that only the canary is failing, until the canary recovers.
     #[prost(message, optional, tag = "11")]
-    canary_problem: Option<canary::UnsuccessfulRequests>,
+    canary_problem: Option<Evidence>,
     /// Recent unsuccessful requests across both releases.
     #[prost(message, required, tag = "6")]
     recent_unsuccessful: Tally,
@@ -115,11 +117,7 @@ pub(crate) struct HealthCheckpoint {
 struct Period {
     service: ErrorsAndLatency,
     sides: Sides<ErrorsAndLatency>,
-    failed: Sides<Breakdown>,
-    unsuccessful: Sides<Breakdown>,
-    /// Completed requests, whereas `unsuccessful` counts the requests that started.
-    completed: Sides<f64>,
-    canary_in_flight_change: f64,
+    faults: Sides<Faults>,
     /// Whether any of the control's errors were excluded as cold-start errors.
     is_control_cold: bool,
 }
@@ -181,19 +179,28 @@ impl Health {
             return;
         }
 
-        let by_instance = |side: Side| context.ready[side].len() > 1;
-        let failed = Sides::from_fn(|side| {
-            // Exclude overload statuses, since a single end user can trigger any number of 429s.
-            let is_excluded = |method: &str, row: &Row| {
-                self.settings.failures.ignores(method) || row.status.is_overload()
-            };
-            interval.sides[side].faults(Fault::Failure, by_instance(side), is_excluded)
+        // Errors exclude overload statuses, since a single end user can trigger any number of 429s.
+        // Unsuccessful requests include them, since that's how a weak control refuses its share.
+        let is_ignored = |method: &str, _: &Row| self.settings.successes.ignores(method);
+        let is_excluded = |method: &str, row: &Row| {
+            self.settings.failures.ignores(method) || row.status.is_overload()
+        };
+        let faults = Sides::from_fn(|side| {
+            let traffic = &interval.sides[side];
+            let by_instance = context.ready[side].len() > 1;
+            let successes = traffic.load.successes() as f64;
+            Faults {
+                failed: traffic.faults(Fault::Failure, by_instance, is_excluded),
+                unsuccessful: traffic.faults(Fault::Unsuccessful, by_instance, is_ignored),
+                in_flight_change: traffic.in_flight_change,
+                stream_change: traffic.in_flight_change.round().max(-successes),
+            }
         });
 
         let service_failures = Sides::from_fn(|side| {
             let traffic = &interval.sides[side];
             let outliers = &mut self.outliers[side];
-            let failures = &failed[side];
+            let failures = &faults[side].failed;
             outliers.record(
                 failures,
                 traffic.unattributed_requests(),
@@ -212,22 +219,12 @@ impl Health {
             failures.all - outlier - unreachable
         });
 
-        // These include overload statuses, which is how a weak control refuses its share.
-        let mut unsuccessful = Sides::from_fn(|side| {
-            let is_excluded = |method: &str, _: &Row| self.settings.successes.ignores(method);
-            interval.sides[side].faults(Fault::Unsuccessful, by_instance(side), is_excluded)
-        });
-        let completed = unsuccessful.as_ref().map(|faults| faults.all.requests);
-        for side in Side::BOTH {
-            interval.sides[side].count_when_started(&mut unsuccessful[side].all);
-        }
-
         if self.is_baseline_period(context) {
             let control = &interval.sides.control;
             self.state.baseline.add_initial_requests(
                 context.clock.added_intervals,
                 service_failures.control,
-                unsuccessful.control.all,
+                faults.control.started(),
                 &control.table,
             );
         }
@@ -250,18 +247,14 @@ impl Health {
         let mut period = Period {
             service,
             sides,
-            failed,
-            unsuccessful,
-            completed,
-            canary_in_flight_change: interval.sides.canary.in_flight_change,
+            faults,
             is_control_cold: interval.sides.control.cold_start_errors > 0,
         };
         if context.step.share == WHOLE {
             // At 100%, the control is only finishing its slowest requests from before the switch,
             // which aren't representative.
             period.sides.control = ErrorsAndLatency::default();
-            period.failed.control = Breakdown::default();
-            period.unsuccessful.control = Breakdown::default();
+            period.faults.control = Faults::default();
         }
         self.window.push(period);
 
@@ -542,8 +535,13 @@ impl Health {
 
     /// Returns both releases' unsuccessful requests over the last `count` intervals.
     fn sum_unsuccessful(&self, count: u32) -> Tally {
+        let faults = self.sum_faults(count);
+        faults.canary.at_worst() + faults.control.at_worst()
+    }
+
+    fn sum_faults(&self, count: u32) -> Sides<Faults> {
         let periods = self.window.last(count);
-        unsuccessful_rate(periods.clone(), Side::Canary) + unsuccessful_rate(periods, Side::Control)
+        Sides::from_fn(|side| periods.clone().map(|period| &period.faults[side]).sum())
     }
 
     fn sum_last(&self, count: u32) -> ErrorsAndLatency {
@@ -591,17 +589,6 @@ impl Health {
     fn has_intervals(&self, count: u32) -> bool {
         self.window.iter().len() >= count as usize
     }
-}
-
-/// Returns a release's unsuccessful requests, out of those that it started or completed, whichever
-/// are fewer.
-///
-/// The release then can't look healthy because its requests hang, or because it's finishing streams
-/// from an earlier step.
-fn unsuccessful_rate<'a>(periods: impl Iterator<Item = &'a Period> + Clone, side: Side) -> Tally {
-    let completed: f64 = periods.clone().map(|period| period.completed[side]).sum();
-    let started: Tally = periods.map(|period| period.unsuccessful[side].all).sum();
-    Tally::new(started.total, started.requests.min(completed))
 }
 
 impl ErrorsAndLatency {

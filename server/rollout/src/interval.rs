@@ -226,14 +226,6 @@ impl ReleaseTraffic {
         faults
     }
 
-    /// Adds the change in in-flight requests to `faults`, so that requests count when they start.
-    ///
-    /// Errors are reported immediately, but successful streams are only reported on completion,
-    /// which would skew the rate after a shift.
-    pub(crate) fn count_when_started(&self, faults: &mut Tally) {
-        faults.requests = (faults.requests + self.in_flight_change.round()).max(faults.total);
-    }
-
     /// Extrapolates from the scraped instances to the whole release.
     fn estimate_total_load(&self) -> Load {
         let load = &self.load;

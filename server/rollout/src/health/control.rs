@@ -1,10 +1,10 @@
 //! Detects when the control is the worse release, so that traffic isn't shifted back to it.
 
-use prost::Message;
 use trimtab_load::rate::ALPHA;
 use trimtab_load::threshold::Threshold;
 
-use super::{Health, Period};
+use super::Health;
+use super::faults::Evidence;
 use crate::assessment::{Classification, Context, ControlFeatureLoss};
 use crate::finding::Control;
 use crate::sides::{Side, Sides};
@@ -40,19 +40,8 @@ const UNDO_STEP_BACK_ALPHA: f64 = 0.01;
 /// The same level for the comparison at the first step, which is repeated throughout an outage.
 const FIRST_STEP_ALPHA: f64 = 1e-3;
 
-/// Each release's rate of unsuccessful requests when the control was last found worse.
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct UnsuccessfulRates {
-    #[prost(double, tag = "1")]
-    canary: f64,
-    #[prost(double, tag = "2")]
-    control: f64,
-}
-
 /// A comparison of the two releases over several intervals.
-#[derive(Clone, Copy)]
 struct ReleaseComparison {
-    unsuccessful: Sides<Tally>,
     /// The non-success rate minus the service's normal redirects and client errors, or `None` if
     /// the release had no traffic.
     impact: Sides<Option<f64>>,
@@ -78,24 +67,24 @@ impl Health {
         bad_response_rate: f64,
         loss: Option<ControlFeatureLoss>,
     ) -> Option<Control> {
-        let canary_faults = self.unsuccessful_by_side(INTERVALS_PER_MINUTE).canary;
-        let canary_impact = canary_faults.mean().unwrap_or(0.0) + bad_response_rate;
-        if let Some(loss) = loss
-            && loss.fraction > CONTROL_FAULT_THRESHOLD.above(canary_impact)
-        {
-            return Some(loss.finding);
+        if let Some(loss) = loss {
+            let canary_faults = self.sum_faults(INTERVALS_PER_MINUTE).canary.started();
+            let canary_impact = canary_faults.mean().unwrap_or(0.0) + bad_response_rate;
+            if loss.fraction > CONTROL_FAULT_THRESHOLD.above(canary_impact) {
+                return Some(loss.finding);
+            }
         }
 
-        let problem =
-            if let Some(UnsuccessfulRates { canary, control }) = self.state.control_problem {
-                let is_outweighed = self.state.control_fault_rate
-                    < bad_response_rate.min(OUTWEIGHED_FAULT_RATE_MAX);
-                (!is_outweighed).then(|| Control::Unsuccessful(Sides::new(canary, control)))
-            } else if is_canary_failing {
-                None
-            } else {
-                self.find_slow_control()
-            };
+        let problem = if let Some(Evidence { canary, control }) = self.state.control_problem {
+            let rates = Sides::new(canary, control).map(|faults| faults.mean().unwrap_or(0.0));
+            let is_outweighed =
+                self.state.control_fault_rate < bad_response_rate.min(OUTWEIGHED_FAULT_RATE_MAX);
+            (!is_outweighed).then_some(Control::Unsuccessful(rates))
+        } else if is_canary_failing {
+            None
+        } else {
+            self.find_slow_control()
+        };
         problem.or_else(|| self.find_step_back_regression(context))
     }
 
@@ -126,15 +115,15 @@ impl Health {
             return None;
         }
 
-        let last_minute = self.unsuccessful_by_side(INTERVALS_PER_MINUTE);
+        let last_minute = self.sum_faults(INTERVALS_PER_MINUTE);
 
         // If the canary has gotten worse since the step back, receiving less traffic can't be the
         // cause. Cap the canary's rate at `rate_before`, so that its extra errors don't undo the
         // step back.
         let rate_before = before.mean()?;
-        let Tally { total, requests } = last_minute.canary;
+        let Tally { total, requests } = last_minute.canary.started();
         let capped_faults =
-            last_minute.control + Tally::new(total.min(rate_before * requests), requests);
+            last_minute.control.started() + Tally::new(total.min(rate_before * requests), requests);
 
         let threshold = STEP_BACK_FAULT_THRESHOLD;
         let is_worse = self.is_higher(capped_faults, before, threshold, UNDO_STEP_BACK_ALPHA);
@@ -150,51 +139,41 @@ impl Health {
     /// The finding only clears after a full minute within the threshold. A control without traffic
     /// keeps its last known rate.
     pub(super) fn update_control_problem(&mut self, context: &Context<'_>) {
-        let minute = self.compare_sides(INTERVALS_PER_MINUTE);
-        let regression = minute
-            .if_control_is_worse(ALPHA)
-            .or_else(|| self.find_control_behind_degradation(context));
-
-        if let Some(regression) = regression {
-            self.state.control_fault_rate = regression.impact.control.unwrap_or(0.0);
-            let faults = regression.unsuccessful;
-            let Sides { canary, control } = faults.map(|faults| faults.mean().unwrap_or(0.0));
-            self.state.control_problem = Some(UnsuccessfulRates { canary, control });
-        } else if let Some(canary) = minute.impact.canary
-            && self.has_intervals(INTERVALS_PER_MINUTE)
-            && minute
-                .impact
-                .control
-                .unwrap_or(self.state.control_fault_rate)
-                <= CONTROL_FAULT_THRESHOLD.above(canary)
-        {
-            self.state.control_problem = None;
-        }
-    }
-
-    /// Looks for weaker evidence of a worse control, which is enough if the service is degraded.
-    fn find_control_behind_degradation(&self, context: &Context<'_>) -> Option<ReleaseComparison> {
-        if self.assess_recent(context).classification <= Classification::Skipped {
-            return None;
-        }
-
-        let compare = |count, alpha| self.compare_sides(count).if_control_is_worse(alpha);
-        if context.rollout.stepped_back_from.is_none() {
-            compare(SETTLING, BLOCK_STEP_BACK_ALPHA)
-        } else if context.step.index == 0 {
+        let mut windows = vec![(INTERVALS_PER_MINUTE, ALPHA)];
+        // Weaker evidence is enough if the service is degraded.
+        let is_degraded = self.assess_recent(context).classification > Classification::Skipped;
+        if is_degraded && context.rollout.stepped_back_from.is_none() {
+            windows.push((SETTLING, BLOCK_STEP_BACK_ALPHA));
+        } else if is_degraded && context.step.index == 0 {
             // The canary now has too few requests in any one minute to show that the control can't
             // carry its share.
-            self.settled_windows()
-                .find_map(|count| compare(count, FIRST_STEP_ALPHA))
-        } else {
-            None
+            let settled = self.settled_windows();
+            windows.extend(settled.map(|count| (count, FIRST_STEP_ALPHA)));
+        }
+
+        for (count, alpha) in windows {
+            let comparison = self.compare_sides(count);
+            if comparison.exceeds(CONTROL_FAULT_THRESHOLD, alpha) {
+                let Sides { canary, control } = self.sum_faults(count).map(|side| side.started());
+                self.state.control_problem = Some(Evidence { canary, control });
+                self.state.control_fault_rate = comparison.impact.control.unwrap_or(0.0);
+                return;
+            }
+        }
+
+        if self.state.control_problem.is_some() && self.has_intervals(INTERVALS_PER_MINUTE) {
+            let Sides { canary, control } = self.compare_sides(INTERVALS_PER_MINUTE).impact;
+            let control = control.unwrap_or(self.state.control_fault_rate);
+            if canary.is_some_and(|canary| control <= CONTROL_FAULT_THRESHOLD.above(canary)) {
+                self.state.control_problem = None;
+            }
         }
     }
 
     /// Returns whether the control has served few of its requests, or looks worse than the canary.
     /// This needs little evidence, so it can stop further steps back but doesn't undo one.
     pub(super) fn is_control_unproven(&self) -> bool {
-        let rate = self.abnormal_rate(self.control_faults());
+        let rate = self.abnormal_rate(self.comparable_faults(SETTLING).control.at_worst());
         // A service without traffic mustn't block the other services in its rollout.
         let may_be_broken =
             rate.map_or(self.has_intervals(1), |rate| rate >= WORKING_FAULT_RATE_MAX);
@@ -214,26 +193,23 @@ impl Health {
             .filter(|_| self.has_intervals(INTERVALS_PER_MINUTE))
     }
 
-    /// Returns each release's unsuccessful requests, out of those that it started.
-    fn unsuccessful_by_side(&self, count: u32) -> Sides<Tally> {
-        Sides::from_fn(|side| {
-            let periods = self.window.last(count);
-            periods.map(|period| period.unsuccessful[side].all).sum()
-        })
-    }
-
     /// Compares the releases over the last `count` intervals.
     fn compare_sides(&self, count: u32) -> ReleaseComparison {
-        // Exclude the control's worst instance or bucket set, so that one bad machine can't block
-        // the rollback of a bad canary.
-        let sum = |faults: fn(&Period) -> &Sides<Breakdown>| {
-            let faults = self.window.last(count).map(faults);
-            let canary: Tally = faults.clone().map(|faults| faults.canary.all).sum();
-            let control: Breakdown = faults.map(|faults| &faults.control).sum();
-            Sides::new(canary, control.without_worst())
+        let Sides { canary, control } = self.sum_faults(count);
+        let tallies = |canary_faults: &Breakdown, control_faults: &Breakdown| {
+            // Exclude the control's worst instance or bucket set, so that one bad machine can't
+            // block the rollback of a bad canary.
+            let rest = control_faults.without_worst();
+            // Newly open requests may be hanging, so only credit them as far as the others succeed.
+            let change = control.stream_change;
+            let credit = rest.requests * change - rest.total * change.max(0.0);
+            Sides::new(
+                canary_faults.all.started(canary.stream_change),
+                rest.started(credit / control_faults.all.requests.max(1.0)),
+            )
         };
-        let unsuccessful = sum(|period| &period.unsuccessful);
-        let failed = sum(|period| &period.failed);
+        let unsuccessful = tallies(&canary.unsuccessful, &control.unsuccessful);
+        let failed = tallies(&canary.failed, &control.failed);
         let p_value = |faults: Sides<Tally>| faults.control.p_value_above(faults.canary);
 
         ReleaseComparison {
@@ -242,16 +218,11 @@ impl Health {
                 Some(rate.max(failed[side].mean().unwrap_or(0.0)))
             }),
             p_value: p_value(unsuccessful).min(p_value(failed)),
-            unsuccessful: self.unsuccessful_by_side(count),
         }
     }
 }
 
 impl ReleaseComparison {
-    fn if_control_is_worse(self, alpha: f64) -> Option<Self> {
-        self.exceeds(CONTROL_FAULT_THRESHOLD, alpha).then_some(self)
-    }
-
     /// Returns whether the control's impact significantly exceeds `threshold`.
     fn exceeds(&self, threshold: Threshold, alpha: f64) -> bool {
         self.p_value < alpha

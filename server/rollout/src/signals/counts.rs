@@ -182,7 +182,7 @@ impl Counts {
             let is_ignored = |method: &str, _: &Row| self.settings.ignores(method);
             let mut faults = sample.faults(self.fault, ready.len() > 1, is_ignored);
             self.outliers[side].record(&faults, sample.unattributed_requests(), ready);
-            sample.count_when_started(&mut faults.all);
+            faults.all = faults.all.started(sample.in_flight_change);
             faults
         });
 

@@ -77,6 +77,15 @@ impl Tally {
         self.to_rate().p_value_above(other.to_rate())
     }
 
+    /// Adds the change in in-flight requests to a fault tally, so that they count when they start.
+    ///
+    /// Errors are reported immediately, but successful streams are only reported on completion,
+    /// which would skew the rate after a shift.
+    pub(crate) fn started(self, in_flight_change: f64) -> Tally {
+        let requests = self.requests + in_flight_change.round();
+        Tally::new(self.total, requests.max(self.total))
+    }
+
     /// Rounds a fault tally to whole counts.
     pub(crate) fn to_rate(self) -> Rate {
         Rate {

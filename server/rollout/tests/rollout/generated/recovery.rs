@@ -410,6 +410,14 @@ fn shared_outage_is_not_blamed_on_either_release() {
 }
 
 #[test]
+fn streams_do_not_shift_the_blame_for_an_overload_to_the_old_release() {
+    for seed in [2_000_108, 2_000_177] {
+        let outcomes = OVERLOADS_DEPENDENCY.play(&healthy_services(seed, 1, &RATES));
+        assert!(!outcomes[0].is_still_harmful, "{seed}: {outcomes:?}");
+    }
+}
+
+#[test]
 fn healthy_release_ends_up_with_all_traffic() {
     let scenes = [SCANNER, SHARED_OUTAGE, SHARED_TIMEOUTS, SHORT_OUTAGES];
     check(&scenes, 3.0, |outcome| {
