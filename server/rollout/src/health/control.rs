@@ -54,8 +54,8 @@ impl Health {
     ///
     /// When both releases have problems, these rules decide which release is worse:
     ///
-    /// - The control's latency is ignored if `is_canary_failing`, since a slow response beats an
-    ///   error.
+    /// - The control's latency is ignored if `is_canary_failing` or a step back showed as much,
+    ///   since a slow response beats an error.
     /// - A low control error rate is ignored if the canary's `bad_response_rate` is higher. Canary
     ///   responses with missing features may be errors returned with status 200.
     /// - A feature missing from the control's responses (`loss`) only counts if it affects a larger
@@ -80,7 +80,7 @@ impl Health {
             let is_outweighed =
                 self.state.control_fault_rate < bad_response_rate.min(OUTWEIGHED_FAULT_RATE_MAX);
             (!is_outweighed).then_some(Control::Unsuccessful(rates))
-        } else if is_canary_failing {
+        } else if is_canary_failing || self.state.canary_problem.is_some() {
             None
         } else {
             self.find_slow_control()

@@ -418,6 +418,12 @@ fn streams_do_not_shift_the_blame_for_an_overload_to_the_old_release() {
 }
 
 #[test]
+fn slow_old_release_is_preferred_to_one_that_fails_everything() {
+    let outcomes = OLD_HAS_SHRUNK.play(&healthy_services(2_000_161, 1, &RATES));
+    assert!(outcomes[0].is_rolled_back(), "{outcomes:?}");
+}
+
+#[test]
 fn healthy_release_ends_up_with_all_traffic() {
     let scenes = [SCANNER, SHARED_OUTAGE, SHARED_TIMEOUTS, SHORT_OUTAGES];
     check(&scenes, 3.0, |outcome| {
