@@ -569,7 +569,7 @@ impl Analysis {
             findings.signals.push((classification, reason));
             self.verdict.signals.push(SignalResult {
                 name: name.to_owned(),
-                verdict: classification.verdict().into(),
+                verdict: classification.verdict(name).into(),
                 message,
                 metrics: assessment.metrics,
             });

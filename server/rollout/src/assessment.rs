@@ -11,6 +11,7 @@ use crate::finding::{Control, Finding};
 use crate::interval::Origin;
 use crate::metrics::release::ReleaseMetrics;
 use crate::sides::Sides;
+use crate::signals::SERVICE;
 use crate::step::{INTERVALS_PER_MINUTE, Step};
 
 /// One service's rollout state at the end of an interval.
@@ -127,8 +128,10 @@ impl Assessment {
 }
 
 impl Classification {
-    pub(crate) fn verdict(self) -> SignalVerdict {
+    pub(crate) fn verdict(self, signal: &str) -> SignalVerdict {
         match self {
+            // For any other signal, failing would mean that the canary is known to be the cause.
+            Classification::ServiceWorse if signal != SERVICE => SignalVerdict::Inconclusive,
             Classification::Pass => SignalVerdict::Pass,
             Classification::Skipped => SignalVerdict::Skipped,
             Classification::TooFewRequests

@@ -423,10 +423,10 @@ impl Health {
     fn find_sustained_excess(&self, context: &Context<'_>) -> Option<Service> {
         let mut windows = vec![(4, INTERVALS_PER_QUARTER), (3, INTERVALS_PER_MINUTE)];
 
-        // A low-traffic service needs the whole step for its errors to become significant. Below
-        // 100%, the `error-rate` signal accumulates them instead.
+        // A low-traffic service needs the whole step for its errors to become significant. Up to
+        // the bake, the `error-rate` signal accumulates them instead.
         let third = self.window.iter().len() as u32 / 3;
-        if context.step.phase == Phase::FullTraffic && third > INTERVALS_PER_MINUTE {
+        if context.step.phase > Phase::Bake && third > INTERVALS_PER_MINUTE {
             windows.push((3, third));
         }
 

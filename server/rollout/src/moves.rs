@@ -17,6 +17,7 @@ use crate::assessment::Classification;
 use crate::health::Condition;
 use crate::reason::{Clause, Reason};
 use crate::sides::Sides;
+use crate::signals::SERVICE;
 use crate::step::{FAIR_COMPARISON, Phase, SETTLING, Step, TREND, WAIT_MAX, wait_limit};
 
 /// Number of times a rollout can step back before it's held for an operator. A step back for a
@@ -204,7 +205,6 @@ fn canary_is_worse_in_mean(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
 
 /// Row 4: if the service is worse than its baseline, step back to see if the canary is the cause.
 fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
-    let rollout = inputs.rollout;
     let mut reason = inputs.find(Classification::ServiceWorse)?;
     if let Some(dependency) = inputs.dependency {
         reason = reason.and(Clause::Dependency(
@@ -213,7 +213,7 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         ));
     }
 
-    let is_at_first_step = rollout.step_back_target().is_none();
+    let is_at_first_step = inputs.rollout.step_back_target().is_none();
     if is_at_first_step || inputs.any_service(Findings::control_looks_worse) {
         let clause = if !inputs.is_stepped_back() || !inputs.has_degraded_canary() {
             Clause::WaitingAtStep
@@ -362,27 +362,21 @@ fn explain_next_move(inputs: &Inputs<'_>, reason: Reason) -> Reason {
 }
 
 /// Row 7, the default: advance when the step is complete. After a step back, the service must also
-/// have been healthy for `SETTLING` intervals.
+/// have recovered.
 fn proceed(inputs: &Inputs<'_>) -> ActionWithReason {
-    let Inputs {
-        rollout,
-        checkpoint,
-        ..
-    } = inputs;
-
     if inputs.is_stepped_back() {
-        if inputs.is_complete && checkpoint.healthy_intervals >= SETTLING {
+        if inputs.is_complete && inputs.has_recovered() {
             return (Action::Return, Reason::new(Cause::None, Clause::Recovered));
         }
 
-        let clause = Clause::AwaitingRecovery(checkpoint.step_back_reason.clone());
+        let clause = Clause::AwaitingRecovery(inputs.checkpoint.step_back_reason.clone());
         return (
             Action::Wait(WAIT_MAX),
             Reason::new(Cause::ServiceWorse, clause),
         );
     }
 
-    if inputs.is_complete && rollout.is_live() {
+    if inputs.is_complete && inputs.rollout.is_live() {
         (Action::Advance, Reason::default())
     } else {
         (Action::Run, Reason::default())
@@ -513,6 +507,17 @@ impl Inputs<'_> {
 
     fn any_service(&self, predicate: impl Fn(&Findings) -> bool) -> bool {
         self.services.iter().copied().any(predicate)
+    }
+
+    /// Returns whether the service and its canaries have been healthy for `SETTLING` intervals.
+    ///
+    /// At low traffic, the service can pass for lack of evidence, so a canary must be within the
+    /// thresholds whether or not an excess would be significant.
+    fn has_recovered(&self) -> bool {
+        let ignores_baseline = self.rollout.is_service_hold_overridden
+            || self.rollout.plan.ignore.iter().any(|name| name == SERVICE);
+        self.checkpoint.healthy_intervals >= SETTLING
+            && (ignores_baseline || !self.has_degraded_canary())
     }
 
     /// Returns whether the controls can be trusted with all traffic.

@@ -4,9 +4,11 @@
 //! |---|---|
 //! | worse | A sequential test has enough evidence, or a rare method fails the end-of-bake test |
 //! | worse under load | After the bake, a full minute is significantly worse than the control |
+//! | service worse | After the bake, a repeated step is significantly worse than the control |
 //! | suspected | A canary instance is a confirmed outlier and is still failing |
 //! | inconclusive | The last minute significantly exceeds the threshold |
 //! | inconclusive | The bake's overall rate exceeds the threshold, or isn't yet proven low |
+//! | service unstable | After the bake, a repeated step looks worse, and so does its last minute |
 
 mod bake;
 mod findings;
@@ -18,6 +20,7 @@ use prost::Message;
 use trimtab_load::methods::{COMBINED_METHODS_MAX, METHODS_MAX};
 use trimtab_load::rate::Fault;
 use trimtab_load::table::{Row, Table};
+use trimtab_load::threshold::Threshold;
 use trimtab_load::window::Window;
 
 use self::bake::Bake;
@@ -48,6 +51,9 @@ const NOMINAL_REQUESTS: f64 = 1e9;
 
 /// Once the evidence exceeds this level, every further increase is checkpointed immediately.
 const STORED_EVIDENCE_MIN: f64 = 0.5;
+
+/// A repeated step's fault rate is suspicious beyond this threshold, even if it isn't significant.
+const PERSISTENT_THRESHOLD: Threshold = Threshold::new(1.5, 0.05);
 
 /// A signal's shares of the false rollback budget.
 #[derive(Clone, Copy, Debug)]
@@ -389,15 +395,7 @@ impl Counts {
         let step = &self.state.all.step;
         let mut assessment = if let Some(suspicion) = self.report_faulty_instance(context) {
             suspicion
-        } else if self.last_minute_totals().is_significantly_above_threshold() {
-            let classification = if context.step.phase > Phase::Bake
-                && self.last_minute.is_full()
-                && self.last_minute_totals().is_worse()
-            {
-                Classification::WorseUnderLoad
-            } else {
-                Classification::Inconclusive
-            };
+        } else if let Some(classification) = self.classify_recent_excess(context) {
             return self.report(classification, self.responsible_method());
         } else if let Some(missing) = self.unmet_bake_requirement(context) {
             missing
@@ -453,6 +451,33 @@ impl Counts {
             low_traffic::assess_sample_sizes(context, step)
         } else {
             self.state.bake.assess_upper_bound(step)
+        }
+    }
+
+    /// Classifies a fault rate that's too high, but that the sequential test hasn't confirmed.
+    fn classify_recent_excess(&self, context: &Context<'_>) -> Option<Classification> {
+        let (step, minute) = (&self.state.all.step, self.last_minute_totals());
+        let is_after_bake = context.step.phase > Phase::Bake;
+        let is_significant = minute.is_significantly_above_threshold();
+        if is_after_bake && is_significant && self.last_minute.is_full() && minute.is_worse() {
+            return Some(Classification::WorseUnderLoad);
+        }
+
+        // After the bake, the sequential test ignores moderate rates, and a minute may have too few
+        // requests. If a repeated step looks bad, treat it like any degradation: a recovery has to
+        // last, and the control has to show that it works before it gets more traffic.
+        let threshold = PERSISTENT_THRESHOLD.above(step.control.mean().unwrap_or(0.0));
+        let is_persistent = is_after_bake
+            && context.rollout.stepped_back_from.is_some()
+            && minute.excess() > 0.0
+            && step.excess() > 0.0
+            && step.canary.all.mean() > Some(threshold);
+        if !is_persistent {
+            is_significant.then_some(Classification::Inconclusive)
+        } else if self.last_minute.is_full() && step.is_worse() {
+            Some(Classification::ServiceWorse)
+        } else {
+            Some(Classification::ServiceUnstable)
         }
     }
 

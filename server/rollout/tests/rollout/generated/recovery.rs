@@ -356,6 +356,27 @@ fn harm_stops_and_the_release_never_regains_all_traffic() {
 }
 
 #[test]
+fn failing_release_does_not_regain_all_traffic_for_lack_of_evidence() {
+    for (scene, seed) in [
+        (NOT_FOUND, 3_124),
+        (SHEDS_LOAD, 3_124),
+        (SHEDS_LOAD, 3_160),
+        (SHEDS_LOAD, 3_194),
+        (FAILS_A_TENTH, 3_016),
+        (FAILS_A_TENTH, 3_202),
+        (BAD_MACHINE, 3_221),
+    ] {
+        let outcome = &scene.play(&healthy_services(seed, 1, &(0.3..3.0)))[0];
+        let shares = &shares_since_shipping(outcome)[1..];
+        assert!(
+            !shares.is_empty() && !shares.contains(&100),
+            "{}, seed {seed}: {outcome:?}",
+            scene.0
+        );
+    }
+}
+
+#[test]
 fn release_that_returns_429_recovers_like_any_other() {
     let throttles = Scene("Returns 429 for every request", |service, _| {
         let effect = Effect::Errors {
@@ -384,6 +405,15 @@ fn trying_a_broken_old_release_costs_little() {
     check(&[OLD_IS_DEAD, OLD_HANGS, OUTAGE_AND_DEAD], 3.0, |outcome| {
         outcome.outage_seconds < 15.0 && !outcome.is_rolled_back()
     });
+}
+
+#[test]
+fn hanging_old_release_gets_no_more_traffic_when_its_errors_look_like_a_cold_start() {
+    let outcomes = OLD_HANGS.play(&healthy_services(3_202, 1, &(0.3..3.0)));
+    assert!(
+        !shares_since_shipping(&outcomes[0]).contains(&50),
+        "{outcomes:?}"
+    );
 }
 
 #[test]
