@@ -37,6 +37,8 @@ pub(super) struct Successes {
     /// Moving average over enough intervals to contain [`EXPECTED_SUCCESSES`].
     #[prost(message, required, tag = "3")]
     recent: Tally,
+    #[prost(message, required, tag = "4")]
+    recent_client_errors: Tally,
 }
 
 impl Successes {
@@ -58,7 +60,7 @@ impl Successes {
         Self {
             baseline: to_baseline(requests - all.failures.faults as f64 - client_errors),
             baseline_client_errors: to_baseline(client_errors),
-            recent: Tally::default(),
+            ..Self::default()
         }
     }
 
@@ -78,26 +80,31 @@ impl Successes {
 
         let baseline = self.baseline.mean().unwrap_or(0.0);
         let span = (EXPECTED_SUCCESSES / baseline).clamp(1.0, f64::from(2 * INTERVALS_PER_MINUTE));
-        self.recent = self.recent * (1.0 - 2.0 / (span + 1.0)) + Tally::new(successes, 1.0);
+        let decay = 1.0 - 2.0 / (span + 1.0);
+        self.recent = self.recent * decay + Tally::new(successes, 1.0);
+        self.recent_client_errors =
+            self.recent_client_errors * decay + Tally::new(client_errors, 1.0);
 
         // Three standard deviations, assuming Poisson arrivals.
         let noise = 3.0 / (baseline * span).sqrt();
-        let drop = noise.clamp(DROP_MIN, DROP_MAX);
-        let have_fallen = self.recent.mean() < Some(baseline * (1.0 - drop));
-        let extra_errors = client_errors - self.baseline_client_errors.mean().unwrap_or(0.0);
+        let tolerated_drop = settings.threshold.above(0.0);
+        let drop = noise.clamp(DROP_MIN, DROP_MAX).max(tolerated_drop);
+        let missing_successes = baseline - self.recent.mean().unwrap_or(0.0);
+        let normal_errors = self.baseline_client_errors.mean().unwrap_or(0.0);
+        let extra_errors = self.recent_client_errors.mean().unwrap_or(0.0) - normal_errors;
 
-        // Freeze the baseline while client errors are replacing successes. Otherwise, the errors
-        // would come to look normal, and the release would pass or get all traffic back.
-        let are_replaced_by_errors = have_fallen && extra_errors > baseline * DROP_MIN;
-        let is_baseline_frozen = are_replaced_by_errors && context.step.phase > Phase::Bake;
+        // Freeze the baseline as soon as client errors seem to be replacing successes. At low
+        // traffic, they would otherwise come to look normal before the drop is significant.
+        let are_replaced = missing_successes.min(extra_errors) > baseline * DROP_MIN / 2.0;
+        let is_baseline_frozen = are_replaced && context.step.phase > Phase::Bake;
         if !is_baseline_frozen {
             self.baseline = self.baseline * DECAY + Tally::new(successes, 1.0);
             self.baseline_client_errors =
                 self.baseline_client_errors * DECAY + Tally::new(client_errors, 1.0);
         }
 
-        if have_fallen && !settings.is_ignored {
-            extra_errors.max(0.0)
+        if missing_successes > baseline * drop && !settings.is_ignored {
+            (client_errors - normal_errors).max(0.0)
         } else {
             0.0
         }

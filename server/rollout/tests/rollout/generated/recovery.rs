@@ -377,6 +377,13 @@ fn failing_release_does_not_regain_all_traffic_for_lack_of_evidence() {
 }
 
 #[test]
+fn client_errors_do_not_become_normal_at_low_traffic() {
+    for outcome in NOT_FOUND.play(&healthy_services(0, 6, &(1.0..2.0))) {
+        assert!(!outcome.is_still_harmful, "{outcome:?}");
+    }
+}
+
+#[test]
 fn release_that_returns_429_recovers_like_any_other() {
     let throttles = Scene("Returns 429 for every request", |service, _| {
         let effect = Effect::Errors {
