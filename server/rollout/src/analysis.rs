@@ -653,6 +653,13 @@ impl SignalState {
             let stored = || vec![Finding::Stored(earlier.message.clone())];
             assessment.findings = self.findings.take().unwrap_or_else(stored);
             assessment.metrics = earlier.metrics.clone();
+        } else if assessment.classification == Classification::Pass
+            && matches!(self.signal.source, Source::Counts(..))
+            && let Some(problem) = health.earlier_canary_problem()
+        {
+            // The canary has too few requests left to confirm the problem, which isn't a pass.
+            assessment.classification = Classification::Inconclusive;
+            assessment.findings = vec![problem.into()];
         } else if assessment.classification == Classification::TooFewRequests
             && context.rollout.plan.if_no_data == IfNoData::Continue
         {

@@ -61,7 +61,7 @@ impl Health {
         };
     }
 
-    pub(super) fn earlier_canary_problem(&self) -> Option<Service> {
+    pub(crate) fn earlier_canary_problem(&self) -> Option<Service> {
         let Evidence { canary, control } = self.state.canary_problem?;
         Some(Service::OnlyCanaryFails(Sides::new(canary, control)))
     }

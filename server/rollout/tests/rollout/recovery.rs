@@ -1,5 +1,6 @@
 //! Tests for moving traffic back quickly when a release fails after it has shipped.
 
+use trimtab_proto::v1::SignalVerdict;
 use trimtab_registry::rollout::Plan;
 
 use crate::step_back::{shipped, steps_back};
@@ -58,6 +59,24 @@ fn failing_release_stays_at_the_first_step_across_leader_changes() {
         world.run(70);
         world.elect();
         assert!(world.stage().ends_with(" at 100"), "{}", world.stage());
+    }
+}
+
+#[test]
+fn count_signals_do_not_pass_while_a_failing_release_awaits_its_verdict() {
+    let mut world = shipped();
+    world.requests_per_second = 8.0;
+    world.canary = failing(0.5);
+    world.run_to("progressing at 100");
+
+    world.run(10);
+    while let Some(checkpoint) = world.controller.checkpoint(world.log.rollout().id) {
+        let signals = &checkpoint.services[0].analysis.as_ref().unwrap().signals;
+        for name in ["error-rate", "success-rate"] {
+            let signal = signals.iter().find(|signal| signal.name == name).unwrap();
+            assert_ne!(signal.verdict(), SignalVerdict::Pass, "{signal:?}");
+        }
+        world.run(5);
     }
 }
 
