@@ -394,12 +394,7 @@ impl Analyzer {
             Action::Advance => self.pass_step(rollout),
             _ if has_control_problem && !state.has_warned => {
                 state.has_warned = true;
-                let stored_reason = || {
-                    Reason::new(
-                        Cause::ControlWorse,
-                        Clause::Text(state.step_back_reason.clone()),
-                    )
-                };
+                let stored_reason = || moves::step_back_reason(state, Cause::ControlWorse);
                 (Move::Warn, worse_control.unwrap_or_else(stored_reason))
             }
             Action::Hold => (Move::Hold, reason),

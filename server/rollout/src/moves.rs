@@ -155,10 +155,7 @@ fn rollback_is_on_trial(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         return None;
     }
 
-    let reason = Reason::new(
-        Cause::Analysis,
-        Clause::Text(checkpoint.step_back_reason.clone()),
-    );
+    let reason = step_back_reason(checkpoint, Cause::Analysis);
     if inputs.has_minute_of_data {
         Some((Action::RollBack, reason))
     } else {
@@ -259,14 +256,16 @@ fn stepped_back_too_often(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         return None;
     }
 
-    let reason = Reason::new(
-        Cause::ServiceWorse,
-        Clause::Text(checkpoint.step_back_reason.clone()),
-    );
+    let reason = step_back_reason(checkpoint, Cause::ServiceWorse);
     Some((
         Action::Hold,
         reason.and(Clause::SteppedBackTooOften(checkpoint.steps_back)),
     ))
+}
+
+/// Returns the stored reason for the last step back, or for undoing it.
+pub(crate) fn step_back_reason(checkpoint: &RolloutCheckpoint, cause: Cause) -> Reason {
+    Reason::new(cause, Clause::Text(checkpoint.step_back_reason.clone()))
 }
 
 pub(crate) fn has_stepped_back_too_often(checkpoint: &RolloutCheckpoint) -> bool {
