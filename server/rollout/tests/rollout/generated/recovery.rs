@@ -26,7 +26,7 @@ use crate::registry::bake_for;
 const TABLE_HEADER: &str = "| Scene | Most traffic back after (median) | Stepped back | Held | \
     Rolled back | Median harm | Worst harm | Still doing harm |\n|---|--:|--:|--:|--:|--:|--:|--:|\n";
 
-/// Held-out seeds for the published table.
+/// Seeds for the published table. Avoid them when tuning.
 const DOCS_FIRST_SEED: u64 = 2_000_000;
 const DOCS_SERVICES: usize = 100;
 
