@@ -242,7 +242,7 @@ impl RecordArgs {
             reason: self.author.reason.clone(),
             dry_run: self.dry_run,
             force: false,
-            retry: false,
+            redeploy: false,
             request_id: Some(format!("{:032x}", rand::random::<u128>())),
         }
     }

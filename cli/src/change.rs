@@ -169,13 +169,13 @@ pub(crate) async fn submit_route_change<T: RouteOutcome>(
 pub(crate) async fn shift(
     context: &Context,
     args: &ChangeArgs,
-    retry: bool,
+    redeploy: bool,
     shifts: &[ServiceShift],
 ) -> Result<(), CliError> {
     let services: Vec<String> = shifts.iter().map(|shift| shift.service.clone()).collect();
     let send = async |options: &ChangeOptions| {
         let options = ChangeOptions {
-            retry,
+            redeploy,
             ..options.clone()
         };
         context.admin.shift(shifts, &options).await
@@ -190,14 +190,14 @@ pub(crate) async fn edit(
     context: &Context,
     args: &ChangeArgs,
     service: &str,
-    retry: bool,
+    redeploy: bool,
     plan: impl Fn(&Route) -> ServiceShift,
 ) -> Result<(), CliError> {
     let expected = args.expected_revision(service)?;
 
     let send = async |options: &ChangeOptions| {
         let options = ChangeOptions {
-            retry,
+            redeploy,
             ..options.clone()
         };
 

@@ -190,7 +190,10 @@ impl CliError {
 
         let flag = |field: &String| format!("--{}", field.replace('_', "-"));
         let overrides: Vec<String> = details.overrides.iter().map(flag).collect();
-        if !overrides.is_empty() {
+        if details.overrides == ["redeploy"] {
+            self.hints
+                .push("if you know that it's safe to deploy again, use --redeploy".to_owned());
+        } else if !overrides.is_empty() {
             self.hints
                 .push(format!("to override, use {}", overrides.join(" or ")));
         }

@@ -119,7 +119,7 @@ enum Command {
     /// Show or change a service's load balancing policy
     #[command(after_help = policy::EXAMPLES)]
     Policy(policy::PolicyArgs),
-    /// Roll back a release, or restore an earlier route
+    /// Roll back a deploy. Name the release to roll back from, not to
     #[command(after_help = rollback::EXAMPLES)]
     Rollback(rollback::RollbackArgs),
     /// Retire a group that no longer receives traffic

@@ -18,21 +18,20 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
         Verb::ListServices => (ActionKind::Command, "services".to_owned()),
         Verb::ListInstances => (ActionKind::Command, format!("resolve {name}")),
         Verb::History => (ActionKind::Command, format!("history {name}")),
-        Verb::Canary => (ActionKind::Command, format!("canary {name} {group}")),
         Verb::Bake => (ActionKind::Command, format!("bake {name} {group}")),
         Verb::Shift => (
             ActionKind::Command,
             format!("shift {name} GROUP=PERCENT..."),
         ),
         Verb::Switch => (ActionKind::Switch, format!("switch {name} {group}")),
-        Verb::RetrySwitch => (
+        Verb::Redeploy => (
             ActionKind::Command,
-            format!("switch {name} {group} --retry"),
+            format!("switch {name} {group} --redeploy"),
         ),
         Verb::Rollback => (ActionKind::Rollback, format!("rollback {name} {group}")),
-        Verb::ForceRollback => (
+        Verb::RestoreRoute => (
             ActionKind::Command,
-            format!("rollback {name} {group} --force"),
+            format!("rollback {name} --to REVISION"),
         ),
         Verb::Teardown => (ActionKind::Command, format!("teardown {name} {group}")),
         Verb::ForgetUnused => (ActionKind::Command, "forget --unused-for 30d".to_owned()),
@@ -50,11 +49,6 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
             ActionKind::StartRollout,
             format!("rollout start {name} {group}"),
         ),
-        Verb::RetryRollout => (
-            ActionKind::RetryRollout,
-            format!("rollout start {name} {group} --retry"),
-        ),
-        Verb::AwaitRollout => (ActionKind::Command, format!("rollout wait {name} {group}")),
         Verb::Promote => (
             ActionKind::Promote,
             format!("rollout promote {name} {group}"),

@@ -21,7 +21,7 @@ pub(crate) use instance::{
 pub(crate) use rollout::{parse_start_rollout, parse_update_rollout, rollout_plan, rollout_state};
 pub(crate) use route::{
     change, cluster_change, drained, group_state, known_route, parse_adjust, parse_forget,
-    parse_rollback, parse_shift, parse_teardown, route, timestamp,
+    parse_rollback, parse_shift, parse_teardown, route, timestamp, weights,
 };
 pub(crate) use source::{
     origin, parse_allow_source, parse_remove_source, parse_reported_service, parse_synced_instance,

@@ -32,6 +32,7 @@ mod certificates;
 pub(crate) mod clients;
 pub(crate) mod cluster_status;
 mod describe;
+mod describe_deploy;
 pub(crate) mod describe_rollout;
 mod gather;
 mod history;

@@ -47,6 +47,7 @@ async fn switch(cluster: &Cluster, replica: u64, group: &str) {
     let options = ChangeOptions {
         actor: "bob".to_owned(),
         reason: "release 42".to_owned(),
+        redeploy: true,
         ..ChangeOptions::default()
     };
     let operator = cluster.operator_for(replica);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use trimtab_admin::change::{Adjustment, ChangeOptions, Teardown};
+use trimtab_admin::change::{Adjustment, ChangeOptions, Teardown, TeardownTarget};
 use trimtab_client::{Balancer, Client, PickInfo, PickedEndpoint};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
@@ -270,8 +270,7 @@ async fn in_flight_request_blocks_teardown_across_replica_failover() {
 
     let teardown = Teardown {
         service: "catalog".to_owned(),
-        group: "v1".to_owned(),
-        predecessors: false,
+        target: TeardownTarget::Group("v1".to_owned()),
         idle_for: Some(Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,

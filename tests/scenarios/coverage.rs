@@ -11,8 +11,9 @@ use trimtab_proto::v1::WatchResponse;
 use trimtab_proto::v1::watch_response::Kind;
 use trimtab_registry::command::{
     Change, Command, ExpireLeases, Register, Rollback, RollbackTarget, ServiceShift, SetStatus,
-    Shift, Target, Teardown, Undo,
+    Shift, Target, Teardown, TeardownTarget, Undo,
 };
+use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, Metadata, Status, Ttl};
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
 use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
@@ -189,7 +190,12 @@ fn view(releases: &[Release], fallback: FallbackPolicy) -> ServiceView {
     };
     world.shift(Target::Weights(weights.clone()), Some(policy));
     for (at, release) in releases.iter().enumerate() {
-        if release.is_rolled_back && weights.get(&name(at)) == 0 {
+        let state = world
+            .0
+            .service(&service())
+            .and_then(|service| service.group_state(&name(at)));
+        if release.is_rolled_back && matches!(state, Some(GroupState::Dark | GroupState::Withdrawn))
+        {
             let targets = vec![RollbackTarget {
                 service: service(),
                 undo: Undo::Group(Some(name(at))),
@@ -201,8 +207,7 @@ fn view(releases: &[Release], fallback: FallbackPolicy) -> ServiceView {
         if release.is_torn_down && weights.get(&name(at)) == 0 {
             world.apply(&Command::Teardown(Teardown {
                 service: service(),
-                group: name(at),
-                predecessors: false,
+                target: TeardownTarget::Group(name(at)),
                 end_streams_after: Duration::ZERO,
                 expected: None,
                 change: change(),

@@ -19,11 +19,11 @@ async fn route_and_rollout_come_from_the_same_revision() {
             group: "v2".to_owned(),
         }],
         plan: Default::default(),
-        replace: false,
+        restart: false,
     };
     let abort = RolloutUpdate::new("catalog", RolloutAction::Abort);
     let retry = || ChangeOptions {
-        retry: true,
+        redeploy: true,
         ..ChangeOptions::default()
     };
     let moves = async {

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
-use trimtab_admin::change::{ChangeOptions, Teardown};
+use trimtab_admin::change::{ChangeOptions, Teardown, TeardownTarget};
 use trimtab_proto::v1::{
     DeregisterRequest, DescribeResponse, Instance, InstanceStatus, InstanceStatus as WireStatus,
     KeepaliveRequest, KeepaliveResponse, LeaseRef, RegisterRequest, SetStatusRequest,
@@ -263,8 +263,7 @@ async fn teardown_reaches_instances_at_every_replica() {
     }
     let teardown = Teardown {
         service: "catalog".to_owned(),
-        group: "v0".to_owned(),
-        predecessors: false,
+        target: TeardownTarget::Group("v0".to_owned()),
         idle_for: None,
         end_streams_after: None,
         ignore_alarms: false,

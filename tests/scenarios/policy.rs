@@ -51,7 +51,6 @@ fn canary(basis_points: u32) -> ShiftTarget {
     ShiftTarget::Canary {
         group: "v2".to_owned(),
         share: CanaryShare::BasisPoints(basis_points),
-        replace: false,
     }
 }
 
@@ -130,7 +129,7 @@ async fn policy_reaches_callers_at_every_replica() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_restores_the_policy_after_a_restart() {
     let mut cluster = catalog().await;
-    shift(&cluster, canary(100), Some(non_default_policy()))
+    let first = shift(&cluster, canary(100), Some(non_default_policy()))
         .await
         .expect("shifted");
     let before = current(&cluster).await;
@@ -142,7 +141,7 @@ async fn rollback_restores_the_policy_after_a_restart() {
         cluster.stop(id).await;
         cluster.restart(id).await;
     }
-    let target = RollbackTarget::new("catalog", Undo::LastChange);
+    let target = RollbackTarget::new("catalog", Undo::Since(first.revision));
     let operator = cluster.operator();
     let options = ChangeOptions::default();
     let back = operator.rollback(&[target], &options).await;

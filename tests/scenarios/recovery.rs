@@ -46,6 +46,7 @@ async fn switch(operator: &AdminClient, group: &str) -> u64 {
     // After a restore the instances may not have renewed their leases yet.
     let options = ChangeOptions {
         force: true,
+        redeploy: true,
         ..ChangeOptions::default()
     };
     let patient = operator.clone().with_timeout(WAIT_TIMEOUT);
@@ -64,7 +65,7 @@ async fn confirmed(operator: &AdminClient, revision: u64) {
 }
 
 async fn rollback(operator: &AdminClient) -> u64 {
-    let targets = [RollbackTarget::new("catalog", Undo::LastChange)];
+    let targets = [RollbackTarget::new("catalog", Undo::LastGroup)];
     let options = ChangeOptions {
         force: true,
         ..ChangeOptions::default()
@@ -262,8 +263,8 @@ async fn clients_follow_a_cluster_restored_from_the_surviving_replica() {
     assert_eq!(rejected, Err(Code::InvalidArgument));
     let rejected = send_raft_message(&here, 1, 0xfeed).await;
     assert_eq!(rejected, Err(Code::InvalidArgument));
-    let rolled_back = rollback(&operator).await;
-    confirmed(&operator, rolled_back).await;
+    let switched = switch(&operator, "v1").await;
+    confirmed(&operator, switched).await;
     caller.wait_for_group("v1").await;
     let status = cluster.operator_for(1).cluster_status().await;
     let status = status.expect("a response");

@@ -10,7 +10,7 @@ use tonic::Code;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use trimtab_admin::AdminClient;
-use trimtab_admin::change::{ChangeOptions, Teardown};
+use trimtab_admin::change::{ChangeOptions, Teardown, TeardownTarget};
 use trimtab_admin::rollout::{Plan, Start};
 use trimtab_client::{Client, Registration};
 use trimtab_proto::v1::rollouts_client::RolloutsClient;
@@ -108,7 +108,7 @@ async fn start(operator: &AdminClient, service: &str, plan: Plan) {
             &Start {
                 canaries,
                 plan,
-                replace: false,
+                restart: false,
             },
             &ChangeOptions::default(),
         )
@@ -147,8 +147,7 @@ async fn tear_down(
 ) -> Result<String, String> {
     let teardown = Teardown {
         service: service.to_owned(),
-        group: group.to_owned(),
-        predecessors: false,
+        target: TeardownTarget::Group(group.to_owned()),
         idle_for: None,
         end_streams_after: None,
         ignore_alarms: false,

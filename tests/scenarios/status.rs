@@ -53,7 +53,6 @@ async fn lagging_caller_is_reported_with_its_lag() {
     let canary = ShiftTarget::Canary {
         group: "v2".to_owned(),
         share: CanaryShare::Even,
-        replace: false,
     };
     let canary = [ServiceShift::new("catalog", canary)];
     let options = ChangeOptions::default();

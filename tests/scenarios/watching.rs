@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
-use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget, Teardown};
+use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget, Teardown, TeardownTarget};
 use trimtab_proto::v1::watch_request::Kind as RequestKind;
 use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::v1::{AcksRequest, GroupLoad, LoadReports, Subscribe, ViewUpdate, WatchRequest};
@@ -165,8 +165,7 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
     // Teardown is rejected while a lagging caller may still be using the group.
     let teardown = Teardown {
         service: "catalog".to_owned(),
-        group: "v1".to_owned(),
-        predecessors: false,
+        target: TeardownTarget::Group("v1".to_owned()),
         idle_for: Some(Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,

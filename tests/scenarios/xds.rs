@@ -10,7 +10,9 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
-use trimtab_admin::change::{Adjustment, ChangeOptions, ServiceShift, ShiftTarget, Teardown};
+use trimtab_admin::change::{
+    Adjustment, ChangeOptions, ServiceShift, ShiftTarget, Teardown, TeardownTarget,
+};
 use trimtab_proto::v1::{DeregisterRequest, LeaseRef};
 use trimtab_proto::xds::discovery::v3::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
 use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse, Node};
@@ -303,8 +305,7 @@ async fn changes_wait_for_xds_callers_from_before_a_restart() {
     }
     let teardown = Teardown {
         service: "catalog".to_owned(),
-        group: "v1".to_owned(),
-        predecessors: false,
+        target: TeardownTarget::Group("v1".to_owned()),
         idle_for: Some(Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,
@@ -389,8 +390,7 @@ async fn in_flight_xds_requests_block_teardown() {
     eventually("the report", in_flight, |requests| *requests == Some(2)).await;
     let teardown = Teardown {
         service: "catalog".to_owned(),
-        group: "v2".to_owned(),
-        predecessors: false,
+        target: TeardownTarget::Group("v2".to_owned()),
         idle_for: Some(Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use trimtab_registry::command::{Change, Command, ServiceShift, Shift, Target, Undo};
-use trimtab_registry::group::GroupState;
 use trimtab_registry::name::GroupName;
 use trimtab_registry::revision::Position;
-use trimtab_registry::route::Weights;
+use trimtab_registry::route::{WHOLE, Weights};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
@@ -35,8 +34,8 @@ pub(crate) fn check(
             }
             _ => None,
         };
-        let may_lift = matches!(command, Command::Shift(shift) if shift.change.retry)
-            || matches!(undo, Some(Undo::LastChange | Undo::Since(_)));
+        let may_lift = matches!(command, Command::Shift(shift) if shift.change.redeploy)
+            || matches!(undo, Some(Undo::Since(_)));
         for group in new.groups() {
             let was_marked =
                 (old.group(&group.name)).is_some_and(|old| old.rolled_back_by.is_some());
@@ -45,7 +44,9 @@ pub(crate) fn check(
                 return Err("a rolled-back group has weight");
             }
             let has_rule = (new.route()).is_some_and(|route| route.rules.targets(&group.name));
-            if has_rule && (is_marked || group.retiring) {
+            let had_rule = (old.route()).is_some_and(|route| route.rules.targets(&group.name));
+            let is_under_test = was_marked && (had_rule || may_lift);
+            if has_rule && ((is_marked && !is_under_test) || group.retiring) {
                 return Err("a rule targets a rolled-back or torn-down group");
             }
             // `rollouts/checks.rs` checks when a canary may get weight.
@@ -64,22 +65,21 @@ pub(crate) fn check(
             }
             // A group that is recreated after a teardown keeps its rolled-back state.
             let is_new = group.created == at.revision();
-            let was_suspended =
-                (old.group(&group.name)).is_some_and(|old| old.suspended_rollback.is_some());
+            let is_replaced_canary =
+                matches!(command, Command::Shift(_) | Command::StartRollout(_))
+                    && old.is_deployed(&group.name)
+                    && (1..WHOLE).contains(&old.weight(&group.name));
             if is_marked
                 && !was_marked
                 && !is_new
-                && !was_suspended
+                && !is_replaced_canary
                 && !matches!(undo, Some(Undo::Group(_)))
             {
                 return Err("a group was marked as rolled back without a rollback targeting it");
             }
         }
         if let Some(Undo::Group(Some(group))) = undo {
-            // Rolling back a standby group only removes its rules.
-            if old.group_state(group) != Some(GroupState::Standby)
-                && (new.group(group)).is_some_and(|group| group.rolled_back_by.is_none())
-            {
+            if (new.group(group)).is_some_and(|group| group.rolled_back_by.is_none()) {
                 return Err("a rollback did not mark its group");
             }
             if !keeps_other_groups(old, new, group) {

@@ -90,12 +90,13 @@ pub(crate) fn expect(
         GroupState::Active | GroupState::Standby => 1,
         GroupState::Dark => 2,
         GroupState::Retiring => 3,
-        GroupState::Remote | GroupState::RolledBack | GroupState::TornDown => 4,
+        GroupState::Withdrawn => 4,
+        GroupState::Remote | GroupState::RolledBack | GroupState::TornDown => 5,
     };
     let levels = match policy.fallback {
         FallbackPolicy::None => vec![0],
         FallbackPolicy::Standby => vec![0, 1, 3],
-        FallbackPolicy::Dark => vec![0, 1, 2, 3],
+        FallbackPolicy::Dark => vec![0, 1, 2, 3, 4],
     };
     for level in levels {
         for (name, state) in &groups {

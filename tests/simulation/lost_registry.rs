@@ -75,7 +75,8 @@ impl LostRegistry {
             rules: view.route.rules.clone(),
             bucket_order: view.route.bucket_order.clone(),
             rolled_back: Vec::new(),
-            release_order: view.release_order.clone(),
+            withdrawn: Vec::new(),
+            deploy: view.deploy.clone(),
             baseline: view.baseline,
             first_registration_at: view.first_registration_at,
         }))

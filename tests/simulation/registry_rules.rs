@@ -39,7 +39,7 @@ pub(crate) fn check_step(
         if earlier.is_some_and(|earlier| has_activated_new_group(earlier, service)) {
             return wrong("a new group of a live service has weight");
         }
-        if !rolled_back_exactly(service) {
+        if earlier.is_some_and(|earlier| !rolled_back_exactly(earlier, service)) {
             return wrong("a rollback restored the wrong route");
         }
     }
@@ -84,32 +84,21 @@ fn has_activated_new_group(before: &Service, now: &Service) -> bool {
             .any(|group| now.weight(&group.name) > 0)
 }
 
-/// Returns `false` if the latest change is a rollback that didn't restore its target route's
-/// weights.
-///
-/// The policy may differ, and so may the weights if one of the target's groups is no longer usable.
-fn rolled_back_exactly(service: &Service) -> bool {
-    let mut changes = service.history();
-    let Some(newest) = changes
-        .next()
-        .filter(|change| change.kind == ChangeKind::Rollback)
-    else {
+/// Returns `false` if a rollback didn't restore the requested revision's weights, or the ones that
+/// the deploy record promised.
+fn rolled_back_exactly(before: &Service, now: &Service) -> bool {
+    let Some(rollback) = now.last_weight_change().filter(|change| {
+        change.kind == ChangeKind::Rollback && change.revision > before.route_revision()
+    }) else {
         return true;
     };
-    let Some(origin) = (service.history()).find(|change| Some(change.revision) == newest.restored)
-    else {
-        return true;
+
+    let expected = match rollback.restored {
+        Some(revision) => before
+            .history()
+            .find(|change| change.revision == revision)
+            .map(|change| change.after.weights.clone()),
+        None => before.rollback_weights(),
     };
-    let is_there = |name| {
-        service.group(name).is_some_and(|group| {
-            group.had_weight
-                && !group.retiring
-                && group.rolled_back_by.is_none()
-                && group.suspended_rollback.is_none()
-        })
-    };
-    let mut groups = origin.after.weights.iter();
-    changes.any(|change| {
-        change.origin() == origin.revision && change.after.weights == newest.after.weights
-    }) || !groups.all(|(name, _)| is_there(name))
+    expected.is_none_or(|weights| weights == rollback.after.weights)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Rollback, RollbackTarget, ServiceShift, Shift,
-    Target, Teardown, Undo,
+    Target, Teardown, TeardownTarget, Undo,
 };
 use trimtab_registry::group::GroupState;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
@@ -300,7 +300,7 @@ impl Script {
             at: Timestamp::from_millis(now),
             request_id: RequestId::parse(&id).expect("short"),
             force: rng.per_mille(700),
-            retry: rng.per_mille(600),
+            redeploy: rng.per_mille(600),
             started: Some(Revision(self.newest)),
         }
     }
@@ -349,18 +349,15 @@ impl Script {
         let read = &self.known[at];
         let expected = rng.per_mille(700).then_some(read.revision);
         let undo = match rng.between(0, 3) {
-            0 | 1 => Undo::LastChange,
-            2 if !read.groups.is_empty() => {
+            0 => Undo::Since(Revision(read.revision)),
+            1 if !read.groups.is_empty() => {
                 let at = rng.index(read.groups.len());
                 Undo::Group(Some(read.groups[at].0.clone()))
             }
             _ => Undo::Group(None),
         };
         let service = read.service.to_string();
-        let route_request = match undo {
-            Undo::LastChange => RouteRequest::Undo(service, expected),
-            _ => RouteRequest::RollbackGroup(service, expected),
-        };
+        let route_request = RouteRequest::Rollback(service, expected);
         let target = RollbackTarget {
             service: read.service.clone(),
             undo,
@@ -419,8 +416,7 @@ impl Script {
         change.force = false;
         let teardown = Teardown {
             service: read.service.clone(),
-            group,
-            predecessors: false,
+            target: TeardownTarget::Group(group),
             end_streams_after: Duration::ZERO,
             expected: None,
             change,

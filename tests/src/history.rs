@@ -23,10 +23,8 @@ pub enum RouteRequest {
     Read(Vec<String>),
     /// Sets routes, given as (service, expected revision, new route).
     Shift(Vec<(String, Option<u64>, String)>),
-    /// Undoes a service's last change, optionally conditional on its revision.
-    Undo(String, Option<u64>),
-    /// Rolls back one of a service's groups, optionally conditional on the route's revision.
-    RollbackGroup(String, Option<u64>),
+    /// Rolls back a group or restores an earlier route, optionally conditional on the revision.
+    Rollback(String, Option<u64>),
 }
 
 /// The response to a [`RouteRequest`].
@@ -97,19 +95,14 @@ impl Revision {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct ServiceModel {
     revision: Revision,
-    /// The undo stack, with the current route on top.
-    routes: Vec<String>,
-    /// Whether earlier routes are unknown. Set by a group rollback, since groups aren't modeled.
-    is_truncated: bool,
+    /// The current route. Unknown after a rollback, since deploys aren't modeled.
+    route: Option<String>,
 }
 
 impl ServiceModel {
     /// Returns whether `route` could be the current route, adopting it if none is known.
     fn is(&mut self, route: &str) -> bool {
-        if self.is_truncated && self.routes.is_empty() {
-            self.routes.push(route.to_owned());
-        }
-        self.routes.last().is_some_and(|last| last == route)
+        self.route.get_or_insert_with(|| route.to_owned()) == route
     }
 }
 
@@ -122,8 +115,7 @@ impl Model {
     pub fn new(routes: &Routes) -> Self {
         let service_model = |reported: &ObservedRoute| ServiceModel {
             revision: Revision::Known(reported.revision),
-            routes: vec![reported.route.clone()],
-            is_truncated: false,
+            route: Some(reported.route.clone()),
         };
         let all = routes.iter();
         Self(
@@ -163,10 +155,7 @@ impl Model {
                     next.0.get_mut(name)?.is(route).then_some(())?;
                 }
             }
-            (
-                RouteRequest::Undo(..) | RouteRequest::RollbackGroup(..),
-                Some(RouteResponse::Unchanged),
-            ) => {
+            (RouteRequest::Rollback(..), Some(RouteResponse::Unchanged)) => {
                 next.expect_all(operation)?;
             }
             (_, Some(RouteResponse::Changed(revision, routes))) => {
@@ -203,22 +192,15 @@ impl Model {
             RouteRequest::Shift(shifts) => {
                 for (name, _, route) in shifts {
                     let service = self.0.get_mut(name)?;
-                    if service.routes.last() != Some(route) {
-                        service.routes.push(route.clone());
+                    if service.route.as_ref() != Some(route) {
+                        service.route = Some(route.clone());
                         service.revision = Revision::After(service.revision.at_least());
                     }
                 }
             }
-            RouteRequest::Undo(name, _) => {
+            RouteRequest::Rollback(name, _) => {
                 let service = self.0.get_mut(name)?;
-                (service.is_truncated || service.routes.len() > 1).then_some(())?;
-                service.routes.pop();
-                service.revision = Revision::After(service.revision.at_least());
-            }
-            RouteRequest::RollbackGroup(name, _) => {
-                let service = self.0.get_mut(name)?;
-                service.routes.clear();
-                service.is_truncated = true;
+                service.route = None;
                 service.revision = Revision::After(service.revision.at_least());
             }
         }
@@ -252,7 +234,7 @@ impl Operation {
                 };
                 route(one) == route(other)
             }
-            (RouteRequest::RollbackGroup(..), RouteRequest::RollbackGroup(..)) => true,
+            (RouteRequest::Rollback(..), RouteRequest::Rollback(..)) => true,
             _ => false,
         }
     }
@@ -266,7 +248,7 @@ impl Operation {
         match &self.request {
             RouteRequest::Read(names) => names.iter().collect(),
             RouteRequest::Shift(shifts) => shifts.iter().map(|(name, ..)| name).collect(),
-            RouteRequest::Undo(name, _) | RouteRequest::RollbackGroup(name, _) => vec![name],
+            RouteRequest::Rollback(name, _) => vec![name],
         }
     }
 
@@ -277,7 +259,7 @@ impl Operation {
                 let request = shifts.iter().find(|(name, ..)| name == service);
                 request.and_then(|(_, expected, _)| *expected)
             }
-            RouteRequest::Undo(_, expected) | RouteRequest::RollbackGroup(_, expected) => *expected,
+            RouteRequest::Rollback(_, expected) => *expected,
         }
     }
 }

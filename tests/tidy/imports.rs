@@ -51,7 +51,7 @@ const REGISTRY: &[&[&str]] = &[
     &["model::outcome"],
     &["model::event"],
     &["model::command", "model::cluster_changes"],
-    &["model::group", "model::rollout"],
+    &["model::deploy", "model::group", "model::rollout"],
     &["model::history"],
     &["model::route", "model::destination"],
     &["model::policy", "model::rule"],

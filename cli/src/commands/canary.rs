@@ -17,6 +17,9 @@ The command is safe to repeat. It changes nothing if the release already has at 
 is being baked; use `trimtab shift` to lower a share. Nothing rolls a canary back until you run
 `trimtab bake`.
 
+A new release's canary rolls back the previous canary, if that never reached 100%. If it did and is
+still being analyzed, the command exits with code 3.
+
 A higher share needs --force if the release is clearly slower than the others, has a clearly higher
 error rate, or didn't pass its latest bake.
 
@@ -24,7 +27,6 @@ Examples:
   trimtab canary catalog v42                  the same share for each instance, at most 10%
   trimtab canary catalog v42 --share 25%
   trimtab canary catalog v42 --share 1% --reason 'release 42' --dry-run
-  trimtab canary catalog v43 --replace        roll back an abandoned canary, and try v43 instead
   trimtab rollback catalog                    roll it back, after any number of steps";
 
 #[derive(Debug, Args)]
@@ -43,14 +45,9 @@ pub(crate) struct CanaryArgs {
     #[arg(long, value_name = "N")]
     min_ready: Option<u32>,
 
-    /// Allow a release that was rolled back or already replaced. Not implied by --force
+    /// Deploy a standby, withdrawn or rolled-back release again. Not implied by --force
     #[arg(long)]
-    retry: bool,
-
-    /// Take over from another release's unfinished deploy. That release is rolled back, unless it
-    /// was already switched to
-    #[arg(long)]
-    replace: bool,
+    redeploy: bool,
 
     #[command(flatten)]
     change: ChangeArgs,
@@ -60,14 +57,13 @@ pub(crate) async fn run(args: &CanaryArgs, context: &Context) -> Result<(), CliE
     let target = ShiftTarget::Canary {
         group: args.group.clone(),
         share: args.share,
-        replace: args.replace,
     };
     let shift = ServiceShift {
         expected_route_revision: args.change.expected_revision(&args.service)?,
         min_ready: args.min_ready,
         ..ServiceShift::new(&args.service, target)
     };
-    change::shift(context, &args.change, args.retry, &[shift]).await
+    change::shift(context, &args.change, args.redeploy, &[shift]).await
 }
 
 fn parse_share(text: &str) -> Result<CanaryShare, String> {

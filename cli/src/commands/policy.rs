@@ -136,8 +136,8 @@ pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliE
         ..ServiceShift::new(&args.service, ShiftTarget::Keep)
     };
     // Policy changes don't affect weights, so they never need to retry a rolled-back group.
-    let retry = false;
-    change::edit(context, &args.change, &args.service, retry, edit).await
+    let redeploy = false;
+    change::edit(context, &args.change, &args.service, redeploy, edit).await
 }
 
 /// Warns about connected callers that don't support one of the policy's settings.

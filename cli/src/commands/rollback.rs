@@ -11,38 +11,28 @@ use crate::output::route::{in_flight_notes, route_line};
 use crate::replaced;
 
 pub(crate) const EXAMPLES: &str = "\
-Removes all traffic from a group and restores the previous weights, leaving the policy unchanged. If
-the other groups' weights have changed since then, they keep their current proportions instead.
-GROUP defaults to the one most recently raised from 0% by canary, shift or switch. The command is
-safe to retry. It won't increase a newer release's traffic without --force.
+GROUP defaults to the latest deploy, which `trimtab status SERVICE` shows. It loses its traffic and
+rules, the other releases get their earlier weights, and it can't be deployed again without
+--redeploy. Its rollout is aborted for all services. Repeating the command changes nothing.
 
-The group is marked as rolled back. Its rules are removed, it isn't used as a fallback, and canary,
-shift, switch and rules reject it without --retry, as does `rollout start`. --step and --to don't
-mark any group. You can undo a mistaken rollback with --to, but its rules aren't restored.
+A dark or withdrawn release is only marked as rolled back. Naming any other release is an error. To
+go back further than one deploy, use `trimtab switch`.
 
-Rolling back a rollout's canary aborts the rollout for all of its services. Any other rollback takes
-over, ending the rollout and applying its own weights.
-
-Nothing changes if the group is ambiguous (exit code 1, with a list of commands to choose from), or
-if the previous groups have no ready or suspect instances (exit code 3, unless you pass --force).
+If the earlier releases have no ready or suspect instances, the command exits with code 3 unless you
+pass --force.
 
 Examples:
   trimtab rollback catalog --reason 'errors in v42'
-  trimtab rollback catalog v42                roll back v42, even if there is a newer release
+  trimtab rollback catalog v42                move traffic off v42
   trimtab rollback catalog=v42 cart=v17       roll back several services atomically
-  trimtab rollback catalog --step             undo only the last change, such as one step
   trimtab rollback catalog --to 8790          restore the route from revision 8790
   trimtab rollback catalog --dry-run          preview the rollback";
 
 #[derive(Debug, Args)]
 pub(crate) struct RollbackArgs {
-    /// A service and optional group, or one SERVICE=GROUP pair per service
+    /// A service and the release to roll back from, or one SERVICE=GROUP pair per service
     #[arg(required = true, value_name = "SERVICE [GROUP] | SERVICE=GROUP ...")]
     targets: Vec<String>,
-
-    /// Undo only the last route change. Run again to undo the one before it
-    #[arg(long, conflicts_with = "to")]
-    step: bool,
 
     /// Restore the route that took effect at this revision; see `trimtab history`
     #[arg(long, value_name = "REVISION")]
@@ -111,19 +101,14 @@ async fn warn_in_flight_requests(context: &Context, services: &[String]) {
 }
 
 fn parse_targets(args: &RollbackArgs) -> Result<Vec<RollbackTarget>, CliError> {
-    let undo = match (args.step, args.to) {
-        (true, _) => Some(Undo::LastChange),
-        (false, Some(revision)) => Some(Undo::Since(revision)),
-        (false, None) => None,
-    };
-
+    let undo = args.to.map(Undo::Since);
     match (args.targets.as_slice(), undo) {
         ([service], undo) if !service.contains('=') => {
             let undo = undo.unwrap_or(Undo::LastGroup);
             Ok(vec![RollbackTarget::new(service, undo)])
         }
         (_, Some(_)) => {
-            let message = "--step and --to take a single service and no group";
+            let message = "--to takes a single service and no group";
             Err(CliError::new(ErrorReason::Usage, message))
         }
         (operands, None) => Ok(service_groups(operands)?

@@ -61,7 +61,7 @@ pub(crate) struct RulesArgs {
 
     /// Allow routing to a group that was rolled back. Not implied by --force
     #[arg(long, requires = "to", conflicts_with_all = ["remove", "clear"])]
-    retry: bool,
+    redeploy: bool,
 
     /// Remove the rule with this condition
     #[arg(long, group = "action")]
@@ -102,7 +102,7 @@ pub(crate) async fn run(args: &RulesArgs, context: &Context) -> Result<(), CliEr
             ..ServiceShift::new(&args.service, ShiftTarget::Keep)
         }
     };
-    change::edit(context, &args.change, &args.service, args.retry, edit).await
+    change::edit(context, &args.change, &args.service, args.redeploy, edit).await
 }
 
 fn render_rules(current: &GetRouteResponse) -> String {

@@ -34,9 +34,9 @@ pub(crate) struct ShiftArgs {
     #[arg(long, value_name = "N")]
     min_ready: Option<u32>,
 
-    /// Allow routing to a group that was rolled back. Not implied by --force
+    /// Deploy a standby, withdrawn or rolled-back release again. Not implied by --force
     #[arg(long)]
-    retry: bool,
+    redeploy: bool,
 
     #[command(flatten)]
     change: ChangeArgs,
@@ -58,7 +58,7 @@ pub(crate) async fn run(args: &ShiftArgs, context: &Context) -> Result<(), CliEr
             ShiftTarget::Weights(shares_to_weights(&args.weights)?),
         )
     };
-    change::shift(context, &args.change, args.retry, &[shift]).await
+    change::shift(context, &args.change, args.redeploy, &[shift]).await
 }
 
 /// Converts shares to basis points, checking that groups are unique and the total is 100%.

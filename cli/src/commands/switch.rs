@@ -16,7 +16,7 @@ The switch requires --force if the group has a clearly higher error rate or late
 it replaces. For the next hour, an alarm fires if the service performs worse than it did before.
 
 A release whose latest bake is running or didn't pass also requires --force. Switching to a standby
-group counts as returning to an old release, so if a new build reuses a name, run `canary` first.
+release is a return, which `rollback` never undoes. If it holds a new build, add --redeploy.
 
 During a rollout, switching to its canary is rejected; use `trimtab rollout promote --all` instead.
 Switching to any other group ends the rollout.
@@ -38,9 +38,9 @@ pub(crate) struct SwitchArgs {
     #[arg(long, value_name = "N")]
     min_ready: Option<u32>,
 
-    /// Allow routing to a group that was rolled back. Not implied by --force
+    /// Deploy a standby, withdrawn or rolled-back release again. Not implied by --force
     #[arg(long)]
-    retry: bool,
+    redeploy: bool,
 
     #[command(flatten)]
     change: ChangeArgs,
@@ -60,5 +60,5 @@ pub(crate) async fn run(args: &SwitchArgs, context: &Context) -> Result<(), CliE
             ..ServiceShift::new(*service, ShiftTarget::SwitchTo((*group).to_owned()))
         })
         .collect();
-    change::shift(context, &args.change, args.retry, &shifts).await
+    change::shift(context, &args.change, args.redeploy, &shifts).await
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
-use trimtab_admin::change::{ChangeOptions, Teardown};
+use trimtab_admin::change::{ChangeOptions, Teardown, TeardownTarget};
 use trimtab_client::Error;
 use trimtab_proto::eureka;
 use trimtab_proto::v1::{DescribeResponse, GroupState, InstanceDetail, TeardownResponse};
@@ -49,8 +49,8 @@ The teardown is rejected if:
   - Its replacement has an alarm or didn't pass its latest bake, so you may still need to roll back.
     Override with --ignore-alarms. A bake that is still running or held must finish first.
 
---replaced-by succeeds if there is nothing left to tear down. It warns about and skips any group
-with a self-registered process that started after the switch, since that may be the next build.
+--old and --replaced-by succeed if there is nothing to tear down. They skip dark and withdrawn
+releases, and any that a rule targets, with a warning.
 
 For long-lived streams, use --end-streams-after instead of --force. The group stops receiving new
 requests, and its instances begin their graceful shutdown once the last request completes or the
@@ -60,6 +60,7 @@ different duration. `trimtab status` shows the remaining in-flight requests.
 Examples:
   trimtab teardown catalog v41
   trimtab teardown catalog --replaced-by v42
+  trimtab teardown catalog --old
   trimtab teardown catalog v41 --idle-for 5m
   trimtab teardown catalog v41 --end-streams-after 10m
   trimtab teardown catalog v41 --timeout 2m --reason 'v42 is stable'";
@@ -70,10 +71,14 @@ pub(crate) struct TeardownArgs {
     service: String,
 
     /// Group to tear down
-    #[arg(required_unless_present = "replaced_by")]
+    #[arg(required_unless_present_any = ["replaced_by", "old"])]
     group: Option<String>,
 
-    /// Tear down the releases replaced by this group, which must be receiving all traffic
+    /// Tear down the standby and rolled-back releases, except the rollback target
+    #[arg(long, conflicts_with_all = ["group", "replaced_by"])]
+    old: bool,
+
+    /// Like --old, but include the rollback target. GROUP must be receiving all traffic
     #[arg(long, value_name = "GROUP", conflicts_with = "group")]
     replaced_by: Option<String>,
 
@@ -103,11 +108,14 @@ struct Retirement {
 }
 
 pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), CliError> {
-    let group = args.group.as_ref().or(args.replaced_by.as_ref());
+    let target = match (args.group.clone(), args.replaced_by.clone()) {
+        (Some(group), _) => TeardownTarget::Group(group),
+        (None, Some(group)) => TeardownTarget::ReplacedBy(group),
+        (None, None) => TeardownTarget::Old,
+    };
     let request = Teardown {
         service: args.service.clone(),
-        group: group.cloned().unwrap_or_default(),
-        predecessors: args.replaced_by.is_some(),
+        target,
         idle_for: args.idle_for,
         end_streams_after: args.end_streams_after,
         ignore_alarms: args.ignore_alarms,
@@ -243,10 +251,12 @@ impl Retirement {
         is_past_stream_deadline: bool,
     ) {
         // If a process manager restarts an instance after its group is removed, the group reappears
-        // as `TornDown`. Count such a group as gone.
+        // as `TornDown` or `RolledBack`. Count such a group as gone.
         let mut remaining_groups = status.groups;
-        remaining_groups
-            .retain(|group| groups.contains(&group.name) && group.state() != GroupState::TornDown);
+        remaining_groups.retain(|group| {
+            groups.contains(&group.name)
+                && !matches!(group.state(), GroupState::TornDown | GroupState::RolledBack)
+        });
 
         self.in_flight = remaining_groups.iter().map(|group| group.in_flight).sum();
         self.remaining = status.instances;

@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep};
 use trimtab_client::Error;
 use trimtab_proto::v1::InstanceStatus;
 use trimtab_proto::view::ServiceView;
+use trimtab_registry::name::{GroupName, ServiceName};
 
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
@@ -26,10 +27,10 @@ Examples:
 #[derive(Debug, Args)]
 pub(crate) struct WaitArgs {
     /// Service name
-    service: String,
+    service: ServiceName,
 
     /// Group (release) name
-    group: String,
+    group: GroupName,
 
     /// Number of ready instances to wait for
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..))]
@@ -54,9 +55,13 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
     loop {
         let has_timed_out = context.remaining_wait().is_zero();
         let linearizable = false;
-        match context.admin.resolve(&args.service, linearizable).await {
+        match context
+            .admin
+            .resolve(args.service.as_str(), linearizable)
+            .await
+        {
             Ok(view) => {
-                ready = Some(count_ready_instances(&view, &args.group));
+                ready = Some(count_ready_instances(&view, args.group.as_str()));
                 possibly_stale = view.possibly_stale;
             }
             Err(Error::NotFound(_)) => {
@@ -73,8 +78,8 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
         }
 
         let readiness = Readiness {
-            service: &args.service,
-            group: &args.group,
+            service: args.service.as_str(),
+            group: args.group.as_str(),
             ready: ready.unwrap_or_default(),
         };
         let summary = format!(

@@ -43,6 +43,7 @@ pub(crate) fn noun(rollout: &Rollout) -> &'static str {
 /// Returns the color for the rollout's state.
 pub(crate) fn style(rollout: &Rollout) -> Style {
     match rollout.state() {
+        RolloutState::Completed if rollout.cause() == RolloutCause::NoData => NOTICE,
         RolloutState::Completed | RolloutState::Passed => GOOD,
         RolloutState::Held | RolloutState::RolledBack => BAD,
         RolloutState::Paused
@@ -76,6 +77,9 @@ pub(crate) fn state(rollout: &Rollout) -> String {
         RolloutState::Progressing => format_progress(rollout, &at),
         RolloutState::Paused => format!("PAUSED {at}"),
         RolloutState::Held => format!("HELD {at}"),
+        RolloutState::Completed if rollout.cause() == RolloutCause::NoData => {
+            format!("COMPLETED after {elapsed}, but was NOT ANALYZED")
+        }
         RolloutState::Completed => format!("COMPLETED after {elapsed}"),
         RolloutState::RolledBack => format!("ROLLED BACK after {elapsed} {at}"),
         RolloutState::TakenOver => format!("TAKEN OVER after {elapsed} {at}"),

@@ -159,7 +159,11 @@ fn format_exact_duration(duration: Duration) -> String {
 /// Returns a note for each release that has lost its weight but still has in-flight requests.
 pub(crate) fn in_flight_notes(status: &DescribeResponse) -> impl Iterator<Item = String> {
     let without_weight = status.groups.iter().filter(|group| {
-        group.in_flight > 0 && matches!(group.state(), GroupState::Standby | GroupState::RolledBack)
+        group.in_flight > 0
+            && matches!(
+                group.state(),
+                GroupState::Standby | GroupState::Withdrawn | GroupState::RolledBack
+            )
     });
     without_weight.map(|group| {
         let requests = match group.in_flight {

@@ -42,7 +42,11 @@ fn change_commands_have_stable_json_output() {
         &change(&["switch", "catalog", "v42", "--wait"]),
     );
     golden::check_json("switch-again.json", &change(&["switch", "catalog", "v42"]));
-    golden::check_json("rollback.json", &change(&["rollback", "catalog", "--step"]));
+    let shifted = registry.json(&["history", "catalog"])[1]["revision"].to_string();
+    golden::check_json(
+        "rollback.json",
+        &change(&["rollback", "catalog", "--to", &shifted]),
+    );
     golden::check_json(
         "policy.json",
         &change(&["policy", "catalog", "--slow-start", "30s"]),
@@ -136,7 +140,8 @@ fn policy_change_appears_in_output_history_and_status() {
     let reported = "\npolicy: balancing round-robin, subset-size 50\n";
     assert!(status.contains(reported), "{status}");
 
-    let back = registry.run(&["rollback", "catalog", "--step"]);
+    let previous = registry.json(&["history", "catalog"])[1]["revision"].to_string();
+    let back = registry.run(&["rollback", "catalog", "--to", &previous]);
     assert_eq!(back.code, Some(0), "{}", back.stderr);
     assert!(
         back.stdout.contains("subset-size  50           all"),
@@ -279,7 +284,7 @@ fn wait_timeout_identifies_lagging_caller() {
         "switch",
         "catalog",
         "v42",
-        "--retry",
+        "--redeploy",
         "--wait",
         "--timeout",
         "60s",
@@ -387,21 +392,26 @@ fn concurrent_rollbacks_revert_all_steps_exactly_once() {
     assert_eq!(history[1]["kind"], "switch");
     let first = history[0]["actor"].as_str().unwrap();
     let again = run_command(&["rollback", "catalog"]);
-    for output in [first, "v42 100%", "`trimtab rollback catalog v42`"] {
+    for output in [first, "v42 100%"] {
         assert!(again.stderr.contains(output), "{}", again.stderr);
     }
 
-    let back = run_command(&["rollback", "catalog", "v42"]);
-    let output = "routed catalog traffic to v41 100%";
-    assert!(back.stderr.contains(output), "{}", back.stderr);
+    let further = registry.run(&["rollback", "catalog", "v42", "--output=json"]);
+    further.assert_error(1, "rejected");
+    assert!(
+        further.stderr.contains("`trimtab switch catalog v41`"),
+        "{}",
+        further.stderr
+    );
+    run_command(&["switch", "catalog", "v41"]);
     let rejected = registry.run(&["rollback", "catalog", "v41", "--output=json"]);
     rejected.assert_error(1, "rejected");
-    // The error must not suggest the release that was just rolled back.
+    // The error must not suggest the release that was just withdrawn.
     assert!(!rejected.stderr.contains("v42"), "{}", rejected.stderr);
-    let usage = registry.run(&["rollback", "catalog", "v42", "--step"]);
+    let usage = registry.run(&["rollback", "catalog", "v42", "--to=1"]);
     assert_eq!(usage.code, Some(2));
 
-    run_command(&["switch", "catalog", "v42", "--retry"]);
+    run_command(&["switch", "catalog", "v42", "--redeploy"]);
     assert_eq!(held.remove(0).terminate(), Some(0));
     let unready = registry.run(&["rollback", "catalog", "--output=json"]);
     unready.assert_error(3, "not_ready");
@@ -500,5 +510,5 @@ fn instances_of_torn_down_group_deregister() {
     assert_eq!(held.remove(0).wait().code(), Some(0));
     let gone = registry.run(&["rollback", "catalog", "--output=json"]);
     gone.assert_error(1, "rejected");
-    assert!(gone.stderr.contains("v41"), "{}", gone.stderr);
+    assert!(gone.stderr.contains("replaced are gone"), "{}", gone.stderr);
 }

@@ -76,7 +76,7 @@ fn has_alarm(status: &Value, kind: &str) -> bool {
 }
 
 #[test]
-fn rollback_that_shifts_traffic_to_newer_release_requires_force() {
+fn rollback_never_shifts_traffic_to_the_canary() {
     let catalog = Catalog::start();
     catalog.ship("v2");
     catalog.expect(0, "canary catalog v3 --share 10%");
@@ -84,20 +84,18 @@ fn rollback_that_shifts_traffic_to_newer_release_requires_force() {
         .expect_error(1, "rejected", "rollback catalog v2")
         .stderr;
     assert!(
-        rejected.contains("`trimtab rollback catalog v3`")
-            && rejected.contains("`trimtab switch catalog v1`"),
+        rejected.contains("`trimtab rollback catalog v3`"),
         "{rejected}"
     );
+    catalog.expect_error(1, "rejected", "rollback catalog v2 --force");
     assert_eq!(catalog.weights(), json!({"v2": 9_000, "v3": 1_000}));
-    catalog.expect(0, "rollback catalog v2 --force");
-    assert_eq!(catalog.weights(), json!({"v3": 10_000}));
 }
 
 #[test]
 fn rollout_of_older_release_can_be_aborted() {
     let catalog = Catalog::start();
     catalog.ship("v2");
-    catalog.expect(0, "rollout start catalog v1 --retry");
+    catalog.expect(0, "rollout start catalog v1 --redeploy");
     catalog.expect(0, "rollout abort catalog");
     assert_eq!(catalog.weights(), json!({"v2": 10_000}));
 }
@@ -140,13 +138,25 @@ fn canary_raises_alarm_and_can_be_rolled_back_after_data_loss() {
 }
 
 #[test]
-fn release_order_survives_data_loss() {
+fn deploy_record_survives_data_loss() {
     let mut catalog = Catalog::start();
     catalog.expect(0, "switch catalog v2");
     catalog.expect(0, "shift catalog v1=90 v2=10");
     catalog.lose_data();
     catalog.expect_error(1, "rejected", "rollback catalog v1");
     catalog.expect(0, "rollback catalog v2");
+}
+
+#[test]
+fn data_loss_does_not_make_a_reused_name_the_rollback_target() {
+    let mut catalog = Catalog::start();
+    catalog.expect(0, "switch catalog v2");
+    catalog.expect(0, "teardown catalog v1 --force --wait");
+    let address = unused_address().to_string();
+    let _next_build = catalog.registry.register("catalog", "v1", "v1", &address);
+
+    catalog.lose_data();
+    catalog.expect_error(1, "rejected", "rollback catalog");
 }
 
 #[test]
@@ -177,13 +187,16 @@ fn abort_after_completion_requires_group() {
     }
     assert_eq!(catalog.weights(), json!({"v2": 9_000, "v3": 1_000}));
     catalog.expect(0, "rollback catalog v3");
-    catalog.expect(0, "rollout abort catalog v2");
-    assert_eq!(catalog.weights(), json!({"v1": 10_000}));
+    catalog.expect_error(1, "rejected", "rollout abort catalog v2");
+
+    catalog.ship("v3 --redeploy");
+    catalog.expect(0, "rollout abort catalog v3");
+    assert_eq!(catalog.weights(), json!({"v2": 10_000}));
 
     // Aborting is idempotent, but must not report success while a newer canary is receiving
     // traffic.
     catalog.expect(0, "rollout abort catalog");
-    catalog.expect(0, "canary catalog v3 --share 10% --retry");
+    catalog.expect(0, "canary catalog v3 --share 10% --redeploy");
     catalog.expect_error(1, "rejected", "rollout abort catalog");
 }
 
@@ -191,8 +204,8 @@ fn abort_after_completion_requires_group() {
 fn late_command_for_a_replaced_release_changes_nothing() {
     let catalog = Catalog::start();
     catalog.expect(0, "rollout start catalog v2");
-    catalog.expect(0, "rollout start catalog v3 --replace");
-    // After `--replace`, the leader applies the first step asynchronously.
+    catalog.expect(0, "rollout start catalog v3");
+    // After rolling back v2, the leader applies the first step asynchronously.
     let before = json!({"v1": 9_900, "v3": 100});
     let has_started = |status: &Value| status["route"]["weights"] == before;
     catalog.registry.until(&["status", "catalog"], has_started);
@@ -221,7 +234,7 @@ fn release_stays_rolled_back_after_a_test_with_a_rule() {
     catalog.expect(0, "rollback catalog v2");
     let state = || catalog.status()["groups"][1]["state"].take();
     let rolled_back = state();
-    catalog.expect(0, "rules catalog --header x-tester --to v2 --retry");
+    catalog.expect(0, "rules catalog --header x-tester --to v2 --redeploy");
     catalog.expect_error(1, "rejected", "switch catalog v2");
     catalog.expect(0, "rules catalog --header x-tester --remove");
     assert_eq!(state(), rolled_back);

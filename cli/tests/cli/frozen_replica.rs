@@ -225,7 +225,15 @@ async fn resumed_leader_does_not_report_stale_view_as_current() {
         }
         registry.freeze(leader);
         let next = leader_among(&registry, &others).await;
-        let switch = ["switch", "catalog", group, "--no-wait", "--output", "json"];
+        let switch = [
+            "switch",
+            "catalog",
+            group,
+            "--redeploy",
+            "--no-wait",
+            "--output",
+            "json",
+        ];
         let switched = registry.run_at(&[next], &switch);
         let revision = switched.json()["revision"].as_u64().unwrap();
 

@@ -55,7 +55,7 @@ fn deploy_script_stops_after_manual_rollback() {
     let again = ship(&[]);
     let output = String::from_utf8_lossy(&again.stderr);
     assert_eq!(again.status.code(), Some(1), "{output}");
-    for part in ["reverted by a rollback by ann", "(slow)", "--retry"] {
+    for part in ["reverted by a rollback by ann", "(slow)", "--redeploy"] {
         assert!(output.contains(part), "{output}");
     }
     let status = registry.json(&["status", "catalog"]);
@@ -65,12 +65,12 @@ fn deploy_script_stops_after_manual_rollback() {
     assert_eq!(weights(&registry), json!({"v1": 10_000}));
 
     let _fix = registry.register("catalog", "v3", "c", "127.0.0.1:9003");
-    let stopped = ship(&["--retry", "--check=trimtab switch catalog v3"]);
+    let stopped = ship(&["--redeploy", "--check=trimtab switch catalog v3"]);
     assert_eq!(stopped.status.code(), Some(5));
     assert_eq!(weights(&registry), json!({"v3": 10_000}));
 
     assert_eq!(
-        ship(&["--retry", "--teardown-after=1s"]).status.code(),
+        ship(&["--redeploy", "--teardown-after=1s"]).status.code(),
         Some(0)
     );
     // The script is safe to rerun, even after the old release has been torn down.
@@ -112,6 +112,12 @@ fn rollback_preserves_unrelated_canary() {
     let _other = registry.register("catalog", "v3", "c", "127.0.0.1:9003");
     registry.json(&["canary", "catalog", "v2", "--share", "10"]);
     registry.json(&["shift", "catalog", "v1=81", "v2=9", "v3=10"]);
-    registry.json(&["rollback", "catalog", "v2"]);
-    assert_eq!(weights(&registry), json!({"v1": 9_000, "v3": 1_000}));
+    let earlier = registry.run(&["rollback", "catalog", "v2"]).stderr;
+    assert!(
+        earlier.contains("To move traffic off v2: `trimtab shift"),
+        "{earlier}"
+    );
+
+    registry.json(&["rollback", "catalog", "v3"]);
+    assert_eq!(weights(&registry), json!({"v1": 9_000, "v2": 1_000}));
 }

@@ -16,6 +16,7 @@ mod bake;
 mod caller;
 mod checks;
 mod defaults;
+mod deploys;
 #[cfg(feature = "full")]
 mod guide_script;
 mod manual_control;

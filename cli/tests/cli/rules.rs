@@ -59,7 +59,7 @@ catalog  path-prefix /beta/ to v2                   1      -
     print("rollback catalog v2");
     assert!(print("rules catalog").contains("no rules"));
     for (flags, code, output) in [
-        ("--header x-beta --to v2", 1, "--retry"),
+        ("--header x-beta --to v2", 1, "--redeploy"),
         (
             "--header host=a --to v1",
             2,
@@ -83,7 +83,7 @@ catalog  path-prefix /beta/ to v2                   1      -
             rejected.stderr
         );
     }
-    let retried = run("rules catalog --header x-beta --to v2 --retry");
+    let retried = run("rules catalog --header x-beta --to v2 --redeploy");
     assert_eq!(retried.code, Some(0), "{}", retried.stderr);
     assert!(
         retried.stderr.contains("fallback traffic"),

@@ -3,7 +3,7 @@
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use rustix_libc_wrappers::process::SignalExt;
 use tokio::process::Command;
-use trimtab_admin::change::{ChangeOptions, Teardown};
+use trimtab_admin::change::{ChangeOptions, Teardown, TeardownTarget};
 use trimtab_proto::v1::InstanceStatus;
 use trimtab_proto::v1::InstanceStatus as Status;
 use trimtab_tests::eventually::eventually;
@@ -168,8 +168,7 @@ async fn teardown_drains_and_stops_application() {
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
     let teardown = Teardown {
         service: SERVICE.into(),
-        group: "v2".into(),
-        predecessors: false,
+        target: TeardownTarget::Group("v2".into()),
         idle_for: Some(std::time::Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,

@@ -8,9 +8,7 @@ use trimtab_proto::v1 as wire;
 use trimtab_proto::view::ServiceView;
 
 use crate::acks::Acks;
-use crate::change::{
-    ChangeOptions, InstanceAdjustment, RollbackTarget, ServiceShift, Teardown, Undo,
-};
+use crate::change::{ChangeOptions, InstanceAdjustment, RollbackTarget, ServiceShift, Teardown};
 use crate::convert;
 use crate::snapshot::{self, SnapshotDownload};
 use crate::stubs::{cluster, discovery, routing};
@@ -164,22 +162,19 @@ impl AdminClient {
     /// Atomically rolls back groups or restores earlier routes for 1 to 64 distinct services.
     ///
     /// A rollback that conflicts with a concurrent route change is retried until it times out. It
-    /// isn't retried if a target has an expected revision or uses [`Undo::LastChange`], because the
-    /// retry would undo a different change.
+    /// isn't retried if a target has an expected revision.
     ///
     /// # Errors
     /// In addition to the [common errors](AdminClient#errors):
     ///
-    /// - [`Error::Rejected`] if there is nothing to restore or the group is ambiguous.
+    /// - [`Error::Rejected`] if there is nothing to restore or the group isn't the latest deploy.
     /// - [`Error::Conflict`] if a route was changed concurrently.
     pub async fn rollback(
         &self,
         targets: &[RollbackTarget],
         options: &ChangeOptions,
     ) -> Result<wire::RollbackResponse, Error> {
-        let is_pinned = |target: &RollbackTarget| {
-            target.expected_route_revision.is_some() || target.undo == Undo::LastChange
-        };
+        let is_pinned = |target: &RollbackTarget| target.expected_route_revision.is_some();
         let retry_on_conflict = !targets.iter().any(is_pinned);
 
         let targets: Vec<_> = targets.iter().map(convert::rollback_to_wire).collect();

@@ -21,8 +21,8 @@ pub struct ChangeOptions {
     pub dry_run: bool,
     /// Override guards, where they allow it.
     pub force: bool,
-    /// Allow a shift or rollout to send traffic to a rolled-back group. Not implied by `force`.
-    pub retry: bool,
+    /// Deploy a standby, withdrawn or rolled-back group again. Not implied by `force`.
+    pub redeploy: bool,
     /// An idempotency key of at most 64 bytes, randomly generated for each call by default.
     ///
     /// A change retried with the same ID is applied only once. Reusing an ID for a different change
@@ -44,8 +44,6 @@ pub enum ShiftTarget {
         group: String,
         /// The canary's share of traffic.
         share: CanaryShare,
-        /// If another canary exists, roll it back instead of failing.
-        replace: bool,
     },
     /// Leaves the weights unchanged, for shifts that only update the policy or rules.
     Keep,
@@ -145,18 +143,11 @@ impl RollbackTarget {
 /// What a rollback undoes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Undo {
-    /// Like [`Group`](Undo::Group), for the group whose weight was most recently raised from 0 by a
-    /// canary, shift or switch. Rejected if that group had served traffic before.
+    /// Like [`Group`](Undo::Group), for the release in the service's latest deploy.
     LastGroup,
-    /// Restores the most recent weights that excluded this group, preserving later changes to other
-    /// groups.
-    ///
-    /// Also removes the group's rules and marks it as rolled back, unless it was a standby group.
-    /// The policy is unchanged.
+    /// Removes this group's weight and rules, marks it as rolled back and restores the weights from
+    /// before its deploy. Rejected for an active or standby group that isn't the latest deploy.
     Group(String),
-    /// Undoes the last change to the weights, rules or policy. Repeating it goes one change further
-    /// back each time.
-    LastChange,
     /// Restores the route as of this revision.
     Since(u64),
 }
@@ -166,11 +157,8 @@ pub enum Undo {
 pub struct Teardown {
     /// The service.
     pub service: String,
-    /// The group to remove.
-    pub group: String,
-    /// If set, `group` is kept, and the releases that it replaced are torn down instead. `group`
-    /// must be receiving 100% of traffic.
-    pub predecessors: bool,
+    /// The groups to remove.
+    pub target: TeardownTarget,
     /// How long the group must have been idle. Defaults to 30 seconds, or 0 if `end_streams_after`
     /// is set.
     pub idle_for: Option<Duration>,
@@ -181,6 +169,17 @@ pub struct Teardown {
     pub ignore_alarms: bool,
     /// Reject the teardown unless the route is at this revision.
     pub expected_route_revision: Option<u64>,
+}
+
+/// The groups that a teardown removes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TeardownTarget {
+    /// One group.
+    Group(String),
+    /// The standby and rolled-back groups, except those that a rollback would send traffic to.
+    Old,
+    /// All standby and rolled-back groups, provided that this release receives all traffic.
+    ReplacedBy(String),
 }
 
 /// An operator override for an instance.

@@ -7,7 +7,7 @@ use trimtab_proto::v1 as wire;
 
 use crate::change::{
     Adjustment, CanaryShare, ChangeOptions, InstanceAdjustment, RollbackTarget, ServiceShift,
-    ShiftTarget, Teardown, Undo,
+    ShiftTarget, Teardown, TeardownTarget, Undo,
 };
 
 /// Builds the wire options that all attempts at a change share. `revision` is the registry's
@@ -19,7 +19,7 @@ pub(crate) fn options_to_wire(options: &ChangeOptions, revision: u64) -> wire::C
         reason: options.reason.clone(),
         dry_run: options.dry_run,
         force: options.force,
-        retry: options.retry,
+        redeploy: options.redeploy,
         request_id: options.request_id.clone().unwrap_or_else(random_id),
         started_at_revision: Some(revision),
     }
@@ -37,12 +37,7 @@ pub(crate) fn shift_to_wire(shift: &ServiceShift) -> wire::ServiceShift {
                 .collect(),
         })),
         ShiftTarget::SwitchTo(group) => Some(Target::SwitchTo(group.clone())),
-        ShiftTarget::Canary {
-            group,
-            share,
-            replace,
-        } => Some(Target::Canary(wire::Canary {
-            replace: *replace,
+        ShiftTarget::Canary { group, share } => Some(Target::Canary(wire::Canary {
             group: group.clone(),
             basis_points: match share {
                 CanaryShare::Even => None,
@@ -68,7 +63,6 @@ pub(crate) fn rollback_to_wire(target: &RollbackTarget) -> wire::RollbackTarget 
         undo: match &target.undo {
             Undo::LastGroup => None,
             Undo::Group(group) => Some(Wire::Group(group.clone())),
-            Undo::LastChange => Some(Wire::LastChange(true)),
             Undo::Since(revision) => Some(Wire::ToRevision(*revision)),
         },
         expected_route_revision: target.expected_route_revision,
@@ -77,16 +71,17 @@ pub(crate) fn rollback_to_wire(target: &RollbackTarget) -> wire::RollbackTarget 
 
 /// Builds a teardown request, leaving `options` unset.
 pub(crate) fn teardown_to_wire(teardown: &Teardown) -> Result<wire::TeardownRequest, Error> {
-    let (group, replaced_by) = if teardown.predecessors {
-        (String::new(), teardown.group.clone())
-    } else {
-        (teardown.group.clone(), String::new())
+    let (group, replaced_by) = match teardown.target.clone() {
+        TeardownTarget::Group(group) => (group, String::new()),
+        TeardownTarget::ReplacedBy(group) => (String::new(), group),
+        TeardownTarget::Old => Default::default(),
     };
 
     Ok(wire::TeardownRequest {
         service: teardown.service.clone(),
         group,
         replaced_by,
+        old: teardown.target == TeardownTarget::Old,
         expected_route_revision: teardown.expected_route_revision,
         idle_for: duration_to_wire("idle_for", teardown.idle_for)?,
         options: None,

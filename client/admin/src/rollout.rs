@@ -22,8 +22,8 @@ pub struct Start {
     pub canaries: Vec<wire::GroupRef>,
     /// The steps and options.
     pub plan: Plan,
-    /// Atomically roll back any other rollouts in progress for these services.
-    pub replace: bool,
+    /// Start again with this plan, instead of joining these canaries' live rollout or bake.
+    pub restart: bool,
 }
 
 /// A rollout's steps and options. Empty and `None` fields use the registry's defaults.
@@ -121,7 +121,7 @@ impl AdminClient {
             let request = wire::StartRolloutRequest {
                 canaries: start.canaries.clone(),
                 plan: Some(plan.clone()),
-                replace: start.replace,
+                restart: start.restart,
                 options: Some(options),
             };
             async move { rollouts(channel).start_rollout(request).await }

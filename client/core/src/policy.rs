@@ -57,7 +57,7 @@ pub enum FallbackPolicy {
     None,
     /// Fall back to standby, retiring and remote groups, in that order.
     Standby,
-    /// Fall back to standby, dark, retiring and remote groups, in that order.
+    /// Fall back to standby, dark, retiring, withdrawn and remote groups, in that order.
     #[default]
     Dark,
 }

@@ -45,6 +45,8 @@ pub(crate) enum GroupState {
     RolledBack,
     /// Being torn down.
     Retiring,
+    /// An operator moved its traffic away.
+    Withdrawn,
     /// Imported from another region.
     Remote,
 }

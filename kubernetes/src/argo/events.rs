@@ -74,6 +74,10 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
             "NotAnalyzed",
             format!("Not analyzed: {canary} was {reason}"),
         ),
+        RolloutState::Completed if rollout.cause() == RolloutCause::NoData => Event::warning(
+            "NotAnalyzed",
+            format!("{canary} now receives 100% of traffic, but {reason}"),
+        ),
         RolloutState::Completed => Event::normal(
             "Completed",
             format!("{canary} now receives 100% of traffic: {reason}"),
@@ -199,7 +203,7 @@ pub(super) fn rolled_back_early(argo: &Releases) -> Event {
     let new = &argo.new.group;
     let message = format!(
         "{new} was rolled back manually. Revert the commit, or retry the release: trimtab \
-         rollout start {name} {new} --retry"
+         rollout start {name} {new} --redeploy"
     );
     Event::warning("ActionRequired", message)
 }

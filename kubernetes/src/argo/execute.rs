@@ -3,10 +3,10 @@
 use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
-use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget, Teardown};
+use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget, Teardown, TeardownTarget};
 use trimtab_admin::rollout::{Plan, RolloutUpdate, Start};
 use trimtab_client::Error;
-use trimtab_proto::v1::{GroupRef, RolloutAction};
+use trimtab_proto::v1::{GroupRef, GroupState, RolloutAction};
 
 use crate::apiserver::describe;
 use crate::argo::Controller;
@@ -106,13 +106,14 @@ impl Controller {
         let start = Start {
             canaries: vec![canary],
             plan: plan.clone(),
-            replace: false,
+            restart: false,
         };
 
         // Two controllers can briefly be active at once. Deriving the request ID from Argo's pause
         // ensures that they start only one rollout.
         let mut options = change_options(releases.pause.as_deref().unwrap_or_default());
         let hash = trimtab_proto::checksum(options.reason.as_bytes());
+        options.redeploy = true;
         options.request_id = Some(format!("argo-{hash:x}"));
 
         self.admin.start_rollout(&start, &options).await.map(drop)
@@ -149,8 +150,14 @@ impl Controller {
             expected_route_revision: Some(state.status.route_revision),
             ..ServiceShift::new(releases.service.clone(), target)
         };
+
+        // Returning to a standby release must not start a deploy, or a rollback would send the
+        // traffic to the release that Argo has abandoned.
+        let stable = state.group(&releases.stable.group);
+        let is_return = stable.is_some_and(|group| group.state() == GroupState::Standby);
         let options = ChangeOptions {
             force: true,
+            redeploy: !is_return,
             ..change_options("switching to Argo's stable release")
         };
         self.admin.shift(&[shift], &options).await.map(drop)
@@ -164,8 +171,7 @@ impl Controller {
     ) -> Result<(), Error> {
         let teardown = Teardown {
             service: releases.service.clone(),
-            group: releases.stable.group.clone(),
-            predecessors: false,
+            target: TeardownTarget::Group(releases.stable.group.clone()),
             idle_for: None,
             end_streams_after: None,
             ignore_alarms: false,
@@ -206,8 +212,6 @@ fn change_options(reason: &str) -> ChangeOptions {
     ChangeOptions {
         actor: "Argo Rollouts".to_owned(),
         reason: reason.to_owned(),
-        force: false,
-        retry: true,
         ..ChangeOptions::default()
     }
 }

@@ -22,7 +22,11 @@ pub(super) struct ServiceState {
 pub(super) fn is_live(rollout: &Rollout) -> bool {
     !matches!(
         rollout.state(),
-        RolloutState::Completed | RolloutState::RolledBack | RolloutState::TakenOver
+        RolloutState::Completed
+            | RolloutState::RolledBack
+            | RolloutState::TakenOver
+            | RolloutState::Passed
+            | RolloutState::NotAnalyzed
     )
 }
 

@@ -123,14 +123,14 @@ pub(crate) async fn teardown_can_be_undone_and_crash_loop_is_reported(plane: &Co
         .wait_for_instances("catalog", &["a Ready", "b Ready"])
         .await;
     let routing = RoutingClient::new(fixture.registry.channel_as(1, "operator/ann"));
-    let switch = async |group: &str, retry| {
+    let switch = async |group: &str, redeploy| {
         let shift = ServiceShift {
             service: "catalog".to_owned(),
             target: Some(Target::SwitchTo(group.to_owned())),
             ..ServiceShift::default()
         };
         let options = Some(v1::ChangeOptions {
-            retry,
+            redeploy,
             ..v1::ChangeOptions::default()
         });
         routing
@@ -155,7 +155,7 @@ pub(crate) async fn teardown_can_be_undone_and_crash_loop_is_reported(plane: &Co
             .await
             .expect_err("refused")
             .message()
-            .contains("--retry")
+            .contains("--redeploy")
     );
     switch("v1", true).await.expect("switched");
     fixture.wait_for_instances("catalog", &["a Ready"]).await;

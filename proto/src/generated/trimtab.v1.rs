@@ -392,6 +392,7 @@ pub enum GroupState {
     RolledBack = 5,
     Remote = 6,
     TornDown = 7,
+    Withdrawn = 8,
 }
 impl GroupState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -408,6 +409,7 @@ impl GroupState {
             Self::RolledBack => "GROUP_STATE_ROLLED_BACK",
             Self::Remote => "GROUP_STATE_REMOTE",
             Self::TornDown => "GROUP_STATE_TORN_DOWN",
+            Self::Withdrawn => "GROUP_STATE_WITHDRAWN",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -421,6 +423,7 @@ impl GroupState {
             "GROUP_STATE_ROLLED_BACK" => Some(Self::RolledBack),
             "GROUP_STATE_REMOTE" => Some(Self::Remote),
             "GROUP_STATE_TORN_DOWN" => Some(Self::TornDown),
+            "GROUP_STATE_WITHDRAWN" => Some(Self::Withdrawn),
             _ => None,
         }
     }
@@ -1237,9 +1240,14 @@ pub struct KnownRoute {
     #[prost(string, repeated, tag = "7")]
     pub rolled_back_groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(string, repeated, tag = "8")]
-    pub release_order: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub withdrawn_groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(uint64, optional, tag = "9")]
     pub baseline_capacity: ::core::option::Option<u64>,
+    #[prost(string, tag = "10")]
+    pub deployed_group: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "11")]
+    #[serde(serialize_with = "crate::json::weights")]
+    pub rollback_weights: ::prost::alloc::vec::Vec<GroupWeight>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2079,10 +2087,9 @@ pub enum ActionKind {
     Drain = 5,
     Undrain = 6,
     StartRollout = 7,
-    RetryRollout = 8,
-    Promote = 9,
-    PromoteAll = 10,
-    Abort = 11,
+    Promote = 8,
+    PromoteAll = 9,
+    Abort = 10,
 }
 impl ActionKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2099,7 +2106,6 @@ impl ActionKind {
             Self::Drain => "ACTION_KIND_DRAIN",
             Self::Undrain => "ACTION_KIND_UNDRAIN",
             Self::StartRollout => "ACTION_KIND_START_ROLLOUT",
-            Self::RetryRollout => "ACTION_KIND_RETRY_ROLLOUT",
             Self::Promote => "ACTION_KIND_PROMOTE",
             Self::PromoteAll => "ACTION_KIND_PROMOTE_ALL",
             Self::Abort => "ACTION_KIND_ABORT",
@@ -2116,7 +2122,6 @@ impl ActionKind {
             "ACTION_KIND_DRAIN" => Some(Self::Drain),
             "ACTION_KIND_UNDRAIN" => Some(Self::Undrain),
             "ACTION_KIND_START_ROLLOUT" => Some(Self::StartRollout),
-            "ACTION_KIND_RETRY_ROLLOUT" => Some(Self::RetryRollout),
             "ACTION_KIND_PROMOTE" => Some(Self::Promote),
             "ACTION_KIND_PROMOTE_ALL" => Some(Self::PromoteAll),
             "ACTION_KIND_ABORT" => Some(Self::Abort),
@@ -2634,6 +2639,7 @@ pub enum RolloutCause {
     ControlWorse = 10,
     ServiceWorse = 11,
     CanarySuspected = 12,
+    NoData = 13,
 }
 impl RolloutCause {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2655,6 +2661,7 @@ impl RolloutCause {
             Self::ControlWorse => "ROLLOUT_CAUSE_CONTROL_WORSE",
             Self::ServiceWorse => "ROLLOUT_CAUSE_SERVICE_WORSE",
             Self::CanarySuspected => "ROLLOUT_CAUSE_CANARY_SUSPECTED",
+            Self::NoData => "ROLLOUT_CAUSE_NO_DATA",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2673,6 +2680,7 @@ impl RolloutCause {
             "ROLLOUT_CAUSE_CONTROL_WORSE" => Some(Self::ControlWorse),
             "ROLLOUT_CAUSE_SERVICE_WORSE" => Some(Self::ServiceWorse),
             "ROLLOUT_CAUSE_CANARY_SUSPECTED" => Some(Self::CanarySuspected),
+            "ROLLOUT_CAUSE_NO_DATA" => Some(Self::NoData),
             _ => None,
         }
     }
@@ -2913,7 +2921,7 @@ pub struct ChangeOptions {
     #[prost(uint64, optional, tag = "6")]
     pub started_at_revision: ::core::option::Option<u64>,
     #[prost(bool, tag = "7")]
-    pub retry: bool,
+    pub redeploy: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2929,8 +2937,6 @@ pub struct Canary {
     pub group: ::prost::alloc::string::String,
     #[prost(uint32, optional, tag = "2")]
     pub basis_points: ::core::option::Option<u32>,
-    #[prost(bool, tag = "3")]
-    pub replace: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3020,9 +3026,9 @@ pub struct ShiftResponse {
 pub struct RollbackTarget {
     #[prost(string, tag = "1")]
     pub service: ::prost::alloc::string::String,
-    #[prost(uint64, optional, tag = "5")]
+    #[prost(uint64, optional, tag = "4")]
     pub expected_route_revision: ::core::option::Option<u64>,
-    #[prost(oneof = "rollback_target::Undo", tags = "2, 3, 4")]
+    #[prost(oneof = "rollback_target::Undo", tags = "2, 3")]
     pub undo: ::core::option::Option<rollback_target::Undo>,
 }
 /// Nested message and enum types in `RollbackTarget`.
@@ -3033,9 +3039,7 @@ pub mod rollback_target {
     pub enum Undo {
         #[prost(string, tag = "2")]
         Group(::prost::alloc::string::String),
-        #[prost(bool, tag = "3")]
-        LastChange(bool),
-        #[prost(uint64, tag = "4")]
+        #[prost(uint64, tag = "3")]
         ToRevision(u64),
     }
 }
@@ -3083,6 +3087,8 @@ pub struct TeardownRequest {
     pub ignore_alarms: bool,
     #[prost(string, tag = "8")]
     pub replaced_by: ::prost::alloc::string::String,
+    #[prost(bool, tag = "9")]
+    pub old: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3281,6 +3287,26 @@ pub struct DescribeResponse {
     pub unsupported: ::prost::alloc::vec::Vec<UnsupportedSetting>,
     #[prost(message, optional, tag = "28")]
     pub reported_route: ::core::option::Option<Route>,
+    #[prost(message, optional, tag = "29")]
+    pub deploy: ::core::option::Option<Deploy>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Deploy {
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(enumeration = "DeployAnalysis", tag = "2")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::DeployAnalysis, _, _>")]
+    pub analysis: i32,
+    #[prost(message, repeated, tag = "3")]
+    #[serde(serialize_with = "crate::json::weights")]
+    pub rollback_weights: ::prost::alloc::vec::Vec<GroupWeight>,
+    #[prost(bool, tag = "4")]
+    pub is_unattended: bool,
+    #[prost(string, tag = "5")]
+    pub summary: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub rollback_summary: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3636,6 +3662,47 @@ impl ChangeKind {
             "CHANGE_KIND_ROLLOUT" => Some(Self::Rollout),
             "CHANGE_KIND_RULES" => Some(Self::Rules),
             "CHANGE_KIND_ROLLING_UPDATE" => Some(Self::RollingUpdate),
+            _ => None,
+        }
+    }
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DeployAnalysis {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    NotStarted = 1,
+    Live = 2,
+    Passed = 3,
+    Skipped = 4,
+    Stopped = 5,
+}
+impl DeployAnalysis {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DEPLOY_ANALYSIS_UNSPECIFIED",
+            Self::NotStarted => "DEPLOY_ANALYSIS_NOT_STARTED",
+            Self::Live => "DEPLOY_ANALYSIS_LIVE",
+            Self::Passed => "DEPLOY_ANALYSIS_PASSED",
+            Self::Skipped => "DEPLOY_ANALYSIS_SKIPPED",
+            Self::Stopped => "DEPLOY_ANALYSIS_STOPPED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DEPLOY_ANALYSIS_UNSPECIFIED" => Some(Self::Unspecified),
+            "DEPLOY_ANALYSIS_NOT_STARTED" => Some(Self::NotStarted),
+            "DEPLOY_ANALYSIS_LIVE" => Some(Self::Live),
+            "DEPLOY_ANALYSIS_PASSED" => Some(Self::Passed),
+            "DEPLOY_ANALYSIS_SKIPPED" => Some(Self::Skipped),
+            "DEPLOY_ANALYSIS_STOPPED" => Some(Self::Stopped),
             _ => None,
         }
     }
@@ -4718,7 +4785,7 @@ pub struct StartRolloutRequest {
     #[prost(message, optional, tag = "2")]
     pub plan: ::core::option::Option<RolloutPlan>,
     #[prost(bool, tag = "3")]
-    pub replace: bool,
+    pub restart: bool,
     #[prost(message, optional, tag = "4")]
     pub options: ::core::option::Option<ChangeOptions>,
 }

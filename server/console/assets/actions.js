@@ -46,18 +46,18 @@ export const switchTo = (service, group) => ({
 });
 
 /**
- * `canary` can only raise a weight, so lowering one requires a `shift` that lists every group.
- * @type {(service: string, group: string, basisPoints: number, current: Record<string, number>) => Pick<Action, 'path' | 'body' | 'args'>}
+ * `canary` can only deploy a release or raise its weight. Anything else requires a `shift`.
+ * @type {(service: string, group: string, basisPoints: number, current: Record<string, number>, isCanary: boolean) => Pick<Action, 'path' | 'body' | 'args'>}
  */
-function shareRequest(service, group, basisPoints, current) {
-  if (basisPoints >= (current[group] ?? 0)) {
+function shareRequest(service, group, basisPoints, current, isCanary) {
+  if (isCanary && basisPoints >= (current[group] ?? 0)) {
     const args = ['canary', service, group, '--share', share(basisPoints)];
     return { path: 'canary', body: { group, basis_points: basisPoints }, args };
   }
 
   // Allocate from the running remainder so that rounding can't change the total.
   const weights = { [group]: basisPoints };
-  let leftBefore = TOTAL_WEIGHT - current[group];
+  let leftBefore = TOTAL_WEIGHT - (current[group] ?? 0);
   let left = TOTAL_WEIGHT - basisPoints;
   for (const [name, weight] of Object.entries(current).filter(([other]) => other !== group)) {
     weights[name] = Math.round((left * weight) / leftBefore);
@@ -69,16 +69,16 @@ function shareRequest(service, group, basisPoints, current) {
   return { path: 'shift', body: { weights }, args: ['shift', service, ...shares] };
 }
 
-/** @type {(service: string, group: string, basisPoints: number, current: Record<string, number>) => Action} */
-export const setShare = (service, group, basisPoints, current) => ({
+/** @type {(service: string, group: string, basisPoints: number, current: Record<string, number>, isCanary: boolean) => Action} */
+export const setShare = (service, group, basisPoints, current, isCanary) => ({
   service,
   label: 'Set weight',
   title: `Set weight for ${service} ${group}`,
   effect:
     'The remaining traffic is split proportionally among the other groups. There is no automatic rollback.',
-  ...shareRequest(service, group, basisPoints, current),
+  ...shareRequest(service, group, basisPoints, current, isCanary),
   guard: 'revision',
-  share: { basisPoints, change: (chosen) => setShare(service, group, chosen, current) },
+  share: { basisPoints, change: (chosen) => setShare(service, group, chosen, current, isCanary) },
 });
 
 /** @type {(service: string, id: string) => Action} */
@@ -104,15 +104,15 @@ export const undrain = (service, id) => ({
   args: ['instance', 'undrain', service, id],
 });
 
-/** @type {(service: string, group: string, retry: boolean) => Action} */
-export const startRollout = (service, group, retry) => ({
+/** @type {(service: string, group: string, redeploy: boolean) => Action} */
+export const startRollout = (service, group, redeploy) => ({
   service,
-  label: retry ? 'Retry rollout' : 'Start rollout',
-  title: `${retry ? 'Retry' : 'Start'} rollout of ${service} ${group}`,
+  label: redeploy ? 'Redeploy' : 'Start rollout',
+  title: `Start rollout of ${service} ${group}`,
   effect: `Traffic will shift to ${group} in steps using the default plan, and roll back if canary analysis fails.`,
   path: 'rollout',
-  body: { group, retry },
-  args: ['rollout', 'start', service, group, ...(retry ? ['--retry'] : [])],
+  body: { group, redeploy },
+  args: ['rollout', 'start', service, group, ...(redeploy ? ['--redeploy'] : [])],
 });
 
 /**
@@ -172,8 +172,6 @@ export function suggestedAction({ kind, service, target }) {
       return { ...undrain(service, target), label: `Undrain ${target}` };
     case 'start_rollout':
       return startRollout(service, target, false);
-    case 'retry_rollout':
-      return startRollout(service, target, true);
     case 'promote':
       return rollout.promote;
     case 'abort':

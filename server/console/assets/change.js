@@ -47,7 +47,7 @@ export class Change {
   /**
    * Starts the dry run.
    * @param {Action} action
-   * @param {('force' | 'retry')[]} overrides
+   * @param {('force' | 'redeploy')[]} overrides
    */
   constructor(action, overrides = []) {
     this.action = action;

@@ -17,7 +17,7 @@ import { canWrite, session } from './session.js';
 const SHARES = [100, 500, 2500, 5000];
 /** The registry's limit is 512 bytes, and a UTF-16 code unit takes up to 3 in UTF-8. */
 const REASON_LENGTH = 170;
-const OVERRIDES = /** @type {const} */ (['retry', 'force']);
+const OVERRIDES = /** @type {const} */ (['redeploy', 'force']);
 
 const dialog = /** @type {HTMLDialogElement} */ (document.getElementById('dialog'));
 /** @type {Change | undefined} */

@@ -59,6 +59,7 @@ export function isFailing(rollout) {
 export function rolloutBadge(rollout, isServiceUnhealthy = false) {
   const { state } = rollout;
   if (state === 'completed' && isServiceUnhealthy) return badge('warn', 'Completed with alarms');
+  if (state === 'completed' && rollout.cause === 'no_data') return badge('warn', 'Not analyzed');
   if (state === 'held' && rollout.cause === 'service_worse') return badge('warn', 'Held');
   if (state === 'progressing' && isFailing(rollout)) return badge('bad', 'Canary failing');
   if (state === 'progressing' && rollout.stepped_back_from_basis_points !== null)

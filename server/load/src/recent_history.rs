@@ -45,7 +45,7 @@ pub struct RecentHistory {
     switches: HashMap<String, Switch>,
 }
 
-/// A route change in the last hour that sent all traffic to a newer release.
+/// A route change in the last hour that sent all traffic to the deployed release.
 #[derive(Debug)]
 struct Switch {
     revision: Revision,
@@ -151,7 +151,7 @@ impl RecentHistory {
         });
     }
 
-    /// Snapshots the traffic before each switch to a newer release, and keeps it for an hour.
+    /// Snapshots the traffic before each switch to the deployed release, and keeps it for an hour.
     pub fn track_switches(&mut self, registry: &Registry, now: Timestamp) {
         let mut previous_switches = std::mem::take(&mut self.switches);
         for service in registry.services() {
@@ -219,7 +219,8 @@ impl RecentHistory {
     }
 }
 
-/// Returns the latest weight change if it was a switch to a newer release within the last hour.
+/// Returns the latest weight change if it was a switch to the deployed release within the last
+/// hour.
 fn tracked_switch(service: &Service, now: Timestamp) -> Option<&RouteChange> {
     let change = service.last_weight_change()?;
     let group = change.after.weights.only()?;
@@ -227,9 +228,7 @@ fn tracked_switch(service: &Service, now: Timestamp) -> Option<&RouteChange> {
         return None;
     }
 
-    let mut old_weights = change.before.as_ref()?.weights.iter();
-    let is_rollback = old_weights.any(|(other, _)| service.is_older(group, other));
-    if is_rollback { None } else { Some(change) }
+    service.is_deployed(group).then_some(change)
 }
 
 /// Returns whether the new release was rolled out with `--threshold` or `--ignore`.

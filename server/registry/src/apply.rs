@@ -9,7 +9,7 @@
 
 mod address_reuse;
 mod allow_source;
-mod canary;
+mod deploy;
 mod drains;
 mod dry_run;
 mod expire_leases;

@@ -19,7 +19,7 @@ pub use apply::rebase_revisions;
 pub use encoding::snapshot;
 pub use model::state::{address_index, cluster_version, rollouts};
 pub use model::{
-    cluster_changes, command, destination, drain, event, group, history, instance, instances,
-    limits, name, notice, outcome, policy, printable, rejection, replica, revision, rollout, route,
-    rule, service, source, state, text, timestamp, view,
+    cluster_changes, command, deploy, destination, drain, event, group, history, instance,
+    instances, limits, name, notice, outcome, policy, printable, rejection, replica, revision,
+    rollout, route, rule, service, source, state, text, timestamp, view,
 };

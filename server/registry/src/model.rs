@@ -7,6 +7,7 @@
 pub(crate) mod address;
 pub mod cluster_changes;
 pub mod command;
+pub mod deploy;
 pub mod destination;
 pub mod drain;
 pub mod event;

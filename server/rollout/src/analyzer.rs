@@ -682,17 +682,14 @@ impl Analyzer {
             );
         }
 
-        let message = if step.relies_on_baseline {
+        let finding = if step.relies_on_baseline {
             summary::describe_whole_service(&self.services)
         } else if rollout.is_at_last_step() {
             summary::describe_completion(rollout, &self.services)
         } else {
-            String::new()
+            Finding::default()
         };
-        (
-            Move::Advance,
-            Reason::new(Cause::None, Clause::Text(message)),
-        )
+        (Move::Advance, finding.into())
     }
 }
 

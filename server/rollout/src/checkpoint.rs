@@ -21,6 +21,7 @@ pub fn cause_to_wire(cause: Cause) -> RolloutCause {
         Cause::Restored => RolloutCause::Restored,
         Cause::ControlWorse => RolloutCause::ControlWorse,
         Cause::ServiceWorse => RolloutCause::ServiceWorse,
+        Cause::NoData => RolloutCause::NoData,
         Cause::CanarySuspected => RolloutCause::CanarySuspected,
     }
 }

@@ -356,7 +356,7 @@ fn plan_teardowns(
             .iter()
             .filter_map(|name| service.group(name));
         for group in controls.filter(|group| !group.retiring && group.created < rollout.id) {
-            if service.may_run_new_build(group) {
+            if service.has_process_since(&group.name, rollout.route_revision) {
                 skipped_controls.push(format!("{} {}", canary.service, group.name));
             } else {
                 decisions.push(Decision::TearDown {

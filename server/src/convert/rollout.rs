@@ -36,7 +36,7 @@ pub(crate) fn parse_start_rollout(
     Ok(StartRollout {
         canaries: canaries.collect::<Result<_, Invalid>>()?,
         plan: parse_plan(request.plan.unwrap_or_default())?,
-        replace: request.replace,
+        restart: request.restart,
         change: parse_change_options(request.options, identity, at)?,
     })
 }

@@ -6,8 +6,9 @@ use trimtab_proto::v1::{self, rollback_target, service_shift};
 use trimtab_registry::cluster_changes::ClusterChange;
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Forget, KnownRoute, Rollback, RollbackTarget, ServiceShift,
-    Share, Shift, Target, Teardown, Undo,
+    Share, Shift, Target, Teardown, TeardownTarget, Undo,
 };
+use trimtab_registry::deploy::KnownDeploy;
 use trimtab_registry::group::GroupState;
 use trimtab_registry::history::{ChangeKind, RouteChange};
 use trimtab_registry::instance::Capacity;
@@ -25,34 +26,41 @@ use super::{policy, rule};
 
 pub(crate) fn route(route: &Route) -> v1::Route {
     v1::Route {
-        weights: route
-            .weights
-            .iter()
-            .map(|(group, basis_points)| v1::GroupWeight {
-                group: group.to_string(),
-                basis_points,
-            })
-            .collect(),
+        weights: weights(&route.weights),
         policy: Some(policy::policy(&route.policy)),
         rules: rule::rules(&route.rules),
         bucket_order: route.bucket_order.iter().map(ToString::to_string).collect(),
     }
 }
 
+pub(crate) fn weights(weights: &Weights) -> Vec<v1::GroupWeight> {
+    weights
+        .iter()
+        .map(|(group, basis_points)| v1::GroupWeight::new(group.as_str(), basis_points))
+        .collect()
+}
+
 /// Returns the copy of the route that instances keep in case the registry loses its data.
 pub(crate) fn known_route(cluster_id: u64, view: &ServiceView) -> v1::KnownRoute {
-    let rolled_back = view
-        .groups
-        .iter()
-        .filter(|(_, state)| *state == GroupState::RolledBack);
+    let groups_in = |wanted| {
+        let groups = view.groups.iter().filter(|(_, state)| *state == wanted);
+        groups.map(|(name, _)| name.to_string()).collect()
+    };
+    let deploy = view.deploy.as_ref();
+    let previous = deploy.and_then(|deploy| deploy.previous.as_ref());
+
     v1::KnownRoute {
-        rolled_back_groups: rolled_back.map(|(name, _)| name.to_string()).collect(),
+        rolled_back_groups: groups_in(GroupState::RolledBack),
+        withdrawn_groups: groups_in(GroupState::Withdrawn),
+        deployed_group: deploy
+            .map(|deploy| deploy.release.to_string())
+            .unwrap_or_default(),
+        rollback_weights: previous.map(weights).unwrap_or_default(),
         service: view.service.to_string(),
         cluster_id,
         revision: view.route_revision.0,
         route: Some(route(&view.route)),
         age: None,
-        release_order: view.release_order.iter().map(ToString::to_string).collect(),
         baseline_capacity: view.baseline,
         first_registration: view.first_registration_at.map(timestamp),
     }
@@ -73,10 +81,23 @@ pub(super) fn parse_reported_route(
             .collect()
     };
 
+    let previous = match known.rollback_weights.as_slice() {
+        [] => None,
+        weights => Some(parse_weights(weights)?),
+    };
+    let deploy = match known.deployed_group.as_str() {
+        "" => None,
+        name => Some(KnownDeploy {
+            release: GroupName::parse(name)?,
+            previous,
+        }),
+    };
+
     Ok(KnownRoute {
         rolled_back: groups(&known.rolled_back_groups, GROUPS_MAX)?,
         bucket_order: groups(&route.bucket_order, route.weights.len())?,
-        release_order: groups(&known.release_order, route.weights.len())?,
+        withdrawn: groups(&known.withdrawn_groups, GROUPS_MAX)?,
+        deploy,
         baseline: known.baseline_capacity,
         rules: rule::parse(route.rules)?,
         cluster: known.cluster_id,
@@ -93,6 +114,7 @@ pub(crate) fn group_state(state: GroupState) -> v1::GroupState {
         GroupState::Dark => v1::GroupState::Dark,
         GroupState::Active => v1::GroupState::Active,
         GroupState::Standby => v1::GroupState::Standby,
+        GroupState::Withdrawn => v1::GroupState::Withdrawn,
         GroupState::TornDown => v1::GroupState::TornDown,
         GroupState::RolledBack => v1::GroupState::RolledBack,
         GroupState::Remote => v1::GroupState::Remote,
@@ -194,7 +216,7 @@ pub(super) fn parse_change_options(
         request_id: RequestId::parse(&options.request_id)
             .map_err(|invalid| invalid.at("options.request_id"))?,
         force: options.force,
-        retry: options.retry,
+        redeploy: options.redeploy,
         started: revision(options.started_at_revision),
     })
 }
@@ -234,7 +256,6 @@ fn parse_service_shift(wire: v1::ServiceShift) -> Result<ServiceShift, Invalid> 
         }
         Some(service_shift::Target::Canary(canary)) => Target::Canary {
             group: GroupName::parse(&canary.group).map_err(|invalid| invalid.at("canary.group"))?,
-            replace: canary.replace,
             share: match canary.basis_points {
                 None => Share::Even,
                 Some(share) => Share::BasisPoints(
@@ -298,10 +319,6 @@ fn parse_undo(wire: Option<rollback_target::Undo>) -> Result<Undo, Invalid> {
     Ok(match wire {
         None => Undo::Group(None),
         Some(rollback_target::Undo::Group(group)) => Undo::Group(Some(GroupName::parse(&group)?)),
-        Some(rollback_target::Undo::LastChange(true)) => Undo::LastChange,
-        Some(rollback_target::Undo::LastChange(false)) => {
-            return Err(Invalid::new("last_change", false, "must be true"));
-        }
         Some(rollback_target::Undo::ToRevision(revision)) => Undo::Since(Revision(revision)),
     })
 }
@@ -315,24 +332,25 @@ pub(crate) fn parse_teardown(
         .end_streams_after
         .map(|wire| parse_duration("end_streams_after", &wire));
 
-    let group = match (request.group.as_str(), request.replaced_by.as_str()) {
-        (group, "") => GroupName::parse(group)?,
-        ("", successor) => {
-            GroupName::parse(successor).map_err(|invalid| invalid.at("replaced_by"))?
-        }
-        (group, _) => {
-            return Err(Invalid::new(
-                "group",
-                group,
-                "must be unset when replaced_by is set",
-            ));
+    let target = match (
+        request.group.as_str(),
+        request.replaced_by.as_str(),
+        request.old,
+    ) {
+        (group, "", false) => TeardownTarget::Group(GroupName::parse(group)?),
+        ("", "", true) => TeardownTarget::Old,
+        ("", successor, false) => TeardownTarget::ReplacedBy(
+            GroupName::parse(successor).map_err(|invalid| invalid.at("replaced_by"))?,
+        ),
+        (group, ..) => {
+            let rule = "is mutually exclusive with replaced_by and old, so set only one";
+            return Err(Invalid::new("group", group, rule));
         }
     };
 
     Ok(Teardown {
         service: ServiceName::parse(&request.service)?,
-        group,
-        predecessors: !request.replaced_by.is_empty(),
+        target,
         end_streams_after: end_streams_after.transpose()?.unwrap_or_default(),
         expected: revision(request.expected_route_revision),
         change: parse_change_options(request.options, identity, at)?,

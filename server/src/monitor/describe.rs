@@ -173,6 +173,7 @@ fn describe_routed(
         alarms,
         mass_expiries: details.mass_expiries.clone(),
         rollout: details.stored.rollout.clone(),
+        deploy: details.stored.deploy.clone(),
         ..DescribeResponse::default()
     }
 }

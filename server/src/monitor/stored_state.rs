@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trimtab_proto::v1::{Alarm, DrainedInstance, Rollout};
+use trimtab_proto::v1::{Alarm, Deploy, DrainedInstance, Rollout};
 use trimtab_registry::address_index::{AddressConflict, UnprovenClaim};
 use trimtab_registry::history::ChangeKind;
 use trimtab_registry::name::{GroupName, ServiceName};
@@ -15,8 +15,8 @@ use trimtab_rollout::stored_checkpoint;
 
 use crate::convert;
 use crate::monitor::alarms;
-use crate::monitor::describe_rollout;
 use crate::monitor::lagging_callers::RevisionAge;
+use crate::monitor::{describe_deploy, describe_rollout};
 
 /// Maximum delay between a guessed route's timestamp and the route's actual creation.
 ///
@@ -43,6 +43,7 @@ pub(crate) struct StoredState {
     pub(crate) rollback_candidates: BTreeMap<GroupName, Option<TooFewReady>>,
     /// Whether the canary has all traffic, and its rollout has found the control to be worse.
     pub(crate) is_rollback_unsafe: bool,
+    pub(crate) deploy: Option<Deploy>,
     pub(crate) has_sources: bool,
     /// Groups that have had a rolling update since the latest route change.
     pub(crate) updated_groups: Vec<String>,
@@ -89,6 +90,7 @@ impl StoredState {
             change.kind == ChangeKind::RollingUpdate && change.revision > service.route_revision()
         });
 
+        let rollback_candidates = registry.rollback_candidates(name);
         let rollouts = registry.rollouts();
         let newest = rollouts
             .for_service(name)
@@ -103,7 +105,12 @@ impl StoredState {
                 .map(|rollout| alarms::rollout::alarms(rollout, service, now)),
             bypass_alarm: newest
                 .and_then(|rollout| alarms::rollout::bypass_alarm(rollout, service)),
-            rollback_candidates: registry.rollback_candidates(name),
+            deploy: describe_deploy::describe(
+                service,
+                &rollback_candidates,
+                newest.is_some_and(|rollout| rollout.can_step_back),
+            ),
+            rollback_candidates,
             is_rollback_unsafe: newest.is_some_and(|rollout| {
                 let checkpoint = stored_checkpoint(rollout);
                 rollout.has_all_traffic()

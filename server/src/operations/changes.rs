@@ -13,7 +13,7 @@ use trimtab_proto::v1::{
     TeardownResponse,
 };
 use trimtab_registry::command::{Command, Shift, Teardown};
-use trimtab_registry::name::ServiceName;
+use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::outcome::{Effect, Outcome, RouteUpdate};
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::timestamp::Timestamp;
@@ -142,7 +142,7 @@ impl Operations {
             .map_err(from_invalid)?;
         debug!(
             service = %command.service,
-            group = %command.group,
+            groups = ?command.target,
             force = command.change.force,
             dry_run,
             "teardown requested"
@@ -160,25 +160,18 @@ impl Operations {
         let mut guard_warnings = Vec::new();
         let mut eureka_instances = 0;
         for group in groups {
-            let mut group_teardown = Teardown {
-                group: group.clone(),
-                predecessors: false,
-                ..command.clone()
-            };
             let warnings = self
-                .guard_teardown(&mut group_teardown, idle_for, ignores_alarms)
+                .guard_teardown(&mut command, group, idle_for, ignores_alarms)
                 .await
                 .inspect_err(|status| debug!(reason = status.message(), "teardown rejected"))?;
-            debug!(service = %group_teardown.service, group = %group_teardown.group, "teardown guards passed");
+            debug!(service = %command.service, %group, "teardown guards passed");
             guard_warnings.extend(warnings);
-            command.expected = group_teardown.expected;
 
-            let count = self.count_eureka_instances(&group_teardown);
+            let count = self.count_eureka_instances(&command.service, group);
             if count > 0 {
                 eureka_instances += count;
                 guard_warnings.push(format!(
-                    "Eureka instances can't be stopped remotely; stop the {count} in {} manually",
-                    group_teardown.group
+                    "Eureka instances can't be stopped remotely; stop the {count} in {group} manually"
                 ));
             }
         }
@@ -400,23 +393,24 @@ impl Operations {
     async fn guard_teardown(
         &self,
         teardown: &mut Teardown,
+        group: &GroupName,
         idle_for: Option<Duration>,
         ignores_alarms: bool,
     ) -> Result<Vec<String>, Status> {
         if !ignores_alarms && !teardown.change.force {
-            self.check_rollback_target(teardown).await?;
+            self.check_rollback_target(&teardown.service, group).await?;
         }
-        self.check_unused(teardown, idle_for).await
+        self.check_unused(teardown, group, idle_for).await
     }
 
     /// Counts the group's instances that registered through Eureka.
-    fn count_eureka_instances(&self, teardown: &Teardown) -> u32 {
+    fn count_eureka_instances(&self, service: &ServiceName, group: &GroupName) -> u32 {
         let registry = self.cluster.raft.registry();
         registry
-            .service(&teardown.service)
+            .service(service)
             .into_iter()
             .flat_map(|service| service.instances())
-            .filter(|instance| *instance.group() == teardown.group)
+            .filter(|instance| instance.group() == group)
             .filter(|instance| instance.metadata().get(eureka::ID_KEY).is_some())
             .count() as u32
     }
@@ -428,6 +422,7 @@ impl Operations {
     async fn check_unused(
         &self,
         teardown: &mut Teardown,
+        group: &GroupName,
         idle_for: Option<Duration>,
     ) -> Result<Vec<String>, Status> {
         self.cluster.raft.operator_read_barrier().await?;
@@ -446,7 +441,7 @@ impl Operations {
         let guard = TeardownCheck {
             route_age: wall_clock::now().saturating_duration_since(route_changed_at),
             service: &teardown.service,
-            group: &teardown.group,
+            group,
             route_revision: route_revision.0,
             // With `end_streams_after`, no idle period is required by default.
             idle_for: idle_for.unwrap_or(if end_streams_after.is_zero() {
@@ -458,7 +453,7 @@ impl Operations {
         };
 
         let mut services = vec![teardown.service.clone()];
-        services.extend(teardown.service.for_group(&teardown.group));
+        services.extend(teardown.service.for_group(group));
         // Query in-flight requests before querying load. That way, a request that completes between
         // the two queries appears in at least one of the results.
         let callers = self.callers.ack_collector.collect(&services).await;
@@ -467,7 +462,7 @@ impl Operations {
         let mut warnings = guard
             .check(&callers, &load)
             .map_err(|in_use| match in_use {
-                InUse::Transient(reason) if view.route.rules.targets(&teardown.group) => {
+                InUse::Transient(reason) if view.route.rules.targets(group) => {
                     let list = format!("trimtab rules {}", teardown.service);
                     let message =
                         format!("{reason}. Rules still route traffic to this group; see `{list}`");
@@ -477,7 +472,7 @@ impl Operations {
                 InUse::ByName(reason) => forceable_rejection(Reason::Rejected, reason),
             })?;
 
-        let bypass = self.check_bypass(&view, &teardown.group).await;
+        let bypass = self.check_bypass(&view, group).await;
         warnings.extend(
             bypass.map_err(|error| forceable_rejection(Reason::NotReady, error.to_string()))?,
         );

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use trimtab_load::findings::{Evidence, Finding, FindingKind};
 use trimtab_proto::v1::{AlarmKind, DescribeResponse};
+use trimtab_registry::group::GroupState;
 use trimtab_registry::history::RouteChange;
 use trimtab_registry::name::GroupName;
 use trimtab_registry::notice::Verb;
@@ -83,16 +84,15 @@ pub(crate) fn check(
 
 /// Returns `true` if a finding about `group` should block shifting traffic to it.
 ///
-/// The finding must show that another release is doing better. If `group` is the older of the two,
+/// The finding must show that another release is doing better. If `group` is an earlier release,
 /// the operator is probably fixing an outage, so only a high error rate in the last few seconds
 /// blocks the shift.
 fn should_reject(finding: &Finding, group: &GroupName, service: &Service) -> bool {
     let fails_now =
         finding.is_recent && finding.subject.kind() == FindingKind::ReleaseHighErrorRate;
-    finding
-        .better
-        .as_ref()
-        .is_some_and(|better| fails_now || !service.is_older(group, better))
+    let is_return = service.is_rollback_target(group)
+        || service.group_state(group) == Some(GroupState::Standby);
+    finding.better.is_some() && (fails_now || !is_return)
 }
 
 /// Warns about moving traffic off a canary when analysis found that the control is worse.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::Status;
 use tracing::debug;
-use trimtab_registry::command::{Command, Target, Teardown, UpdateRollout};
+use trimtab_registry::command::{Command, Target, Teardown, TeardownTarget, UpdateRollout};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::{Missing, Rejection, RolloutRejection};
@@ -171,19 +171,19 @@ fn require_service_survives(
     registry: &Registry,
     request: &mut Teardown,
 ) -> Result<(), Status> {
-    if !request.change.force || request.predecessors {
+    let (TeardownTarget::Group(group), true) = (&request.target, request.change.force) else {
         return Ok(());
-    }
+    };
 
     let name = &request.service;
     let service = registry
         .service(name)
         .ok_or_else(|| from_rejection(Missing::Service(name.clone()).into()))?;
-    if service.weight(&request.group) > 0 {
+    if service.weight(group) > 0 {
         let message = format!(
             "{} cannot tear down {} while it has weight: deleting {name} requires operator/NAME",
             deployer.name(),
-            request.group
+            group
         );
         return Err(deployer.deny("Change", Some(name.as_str()), message));
     }

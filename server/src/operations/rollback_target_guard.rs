@@ -2,9 +2,7 @@
 
 use tonic::Status;
 use trimtab_proto::v1::{Alarm, AlarmKind, DescribeRequest};
-use trimtab_registry::command::Teardown;
 use trimtab_registry::name::{GroupName, ServiceName};
-use trimtab_registry::service::Service;
 
 use crate::errors::overridable_rejection;
 use crate::operations::Operations;
@@ -12,30 +10,29 @@ use crate::operations::Operations;
 impl Operations {
     /// Rejects the teardown if the group's successor has an error rate or latency alarm, or hasn't
     /// passed its latest bake.
-    pub(super) async fn check_rollback_target(&self, teardown: &Teardown) -> Result<(), Status> {
-        let Teardown {
-            service: name,
-            group,
-            ..
-        } = teardown;
-
+    pub(super) async fn check_rollback_target(
+        &self,
+        name: &ServiceName,
+        group: &GroupName,
+    ) -> Result<(), Status> {
         let registry = self.cluster.raft.registry();
         let Some(service) = registry.service(name) else {
             return Ok(());
         };
-        let Some(successor) = find_successor(service, group) else {
+        let Some(deploy) = service
+            .deploy()
+            .filter(|_| service.is_rollback_target(group))
+        else {
             return Ok(());
         };
 
-        let problem = match registry.unpassed_bake(service, successor) {
-            Some(bake) => format!(
-                "the latest bake of {successor} didn't pass ({})",
-                bake.state
-            ),
-            None => match self.find_alarm(name, successor).await? {
-                Some(alarm) => format!("service {name} has an alarm: {}", alarm.message),
-                None => return Ok(()),
-            },
+        let successor = &deploy.release;
+        let problem = if deploy.awaits_verdict() {
+            format!("{successor} didn't pass its latest bake or rollout")
+        } else if let Some(alarm) = self.find_alarm(name, successor).await? {
+            format!("service {name} has an alarm: {}", alarm.message)
+        } else {
+            return Ok(());
         };
 
         let message = format!(
@@ -63,12 +60,4 @@ impl Operations {
             _ => false,
         }))
     }
-}
-
-/// Returns the newer, active group that replaced `group`.
-fn find_successor<'a>(service: &'a Service, group: &GroupName) -> Option<&'a GroupName> {
-    let mut active_groups = service.route()?.weights.iter().map(|(name, _)| name);
-    active_groups.find(|new| {
-        service.is_older(group, new) && service.replaced_by(new).any(|old| old == group)
-    })
 }

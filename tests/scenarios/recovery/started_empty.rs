@@ -125,7 +125,9 @@ async fn report_v1_route(cluster: &Cluster) {
             ..Instance::default()
         }),
         known_route: Some(KnownRoute {
-            release_order: Vec::new(),
+            withdrawn_groups: Vec::new(),
+            deployed_group: String::new(),
+            rollback_weights: Vec::new(),
             baseline_capacity: None,
             service: "catalog".to_owned(),
             cluster_id: 7,

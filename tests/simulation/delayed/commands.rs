@@ -102,8 +102,7 @@ impl Action {
             }
             Self::Teardown => Command::Teardown(Teardown {
                 service,
-                group: name("v2"),
-                predecessors: false,
+                target: TeardownTarget::Group(name("v2")),
                 end_streams_after: Duration::ZERO,
                 expected: None,
                 change,
@@ -134,7 +133,7 @@ impl Action {
                     group: name("v2"),
                 }],
                 plan: Plan::default(),
-                replace: false,
+                restart: false,
                 change,
             }),
             Self::Pause => update(rollout::Action::Pause, change),
@@ -193,7 +192,7 @@ fn service() -> ServiceName {
 fn change(registry: &Registry) -> Change {
     Change {
         force: true,
-        retry: true,
+        redeploy: true,
         started: Some(registry.applied().revision()),
         ..Change::default()
     }

@@ -297,7 +297,7 @@ impl RolloutLedger {
         command: &Command,
     ) -> Result<(), String> {
         match command {
-            Command::StartRollout(asked) if asked.change.retry => {
+            Command::StartRollout(asked) if asked.change.redeploy => {
                 let started = now.rollouts().get(at.revision());
                 for canary in started.iter().flat_map(|rollout| &rollout.canaries) {
                     self.rolled_back.remove(&release(canary, &canary.group));

@@ -102,7 +102,7 @@ impl World {
         let canaries = canaries.map(|(service, group)| NewCanary { service, group });
         let steps = STEPS[self.rng.index(STEPS.len())].to_vec();
         let pause_at = self.rng.per_mille(200).then(|| steps[0]);
-        change.retry = self.rng.per_mille(700);
+        change.redeploy = self.rng.per_mille(700);
         Command::StartRollout(StartRollout {
             canaries: canaries.collect(),
             plan: Plan {
@@ -112,7 +112,7 @@ impl World {
                 pause_at: pause_at.into_iter().collect(),
                 ..Plan::default()
             },
-            replace: self.rng.per_mille(700),
+            restart: self.rng.per_mille(700),
             change,
         })
     }

@@ -227,7 +227,7 @@ def manual_rollback(fixture):
     def roll_back_in(state, flags, then=None):
         # A completed rollout can't be aborted.
         for command in ["rollback"] if state == "completed" else ["rollback", "rollout abort"]:
-            fixture.start(f"--retry {flags}")
+            fixture.start(f"--redeploy {flags}")
             if then:
                 fixture.cli(f"rollout {then} {fixture.service}")
             fixture.reaches([state], 2 * MINUTE)
@@ -246,7 +246,7 @@ def manual_rollback(fixture):
     roll_back_in("completed", "", "promote --all")
     require(fixture.failed == 0, "requests failed")
 
-    fixture.start(f"--retry {SHORT} --pause-at 25%")
+    fixture.start(f"--redeploy {SHORT} --pause-at 25%")
     fixture.reaches(["paused"], 3 * MINUTE)
     fixture.inject("--fail 20%", "first", NEW)
     injected_at = time.time()

@@ -6,6 +6,7 @@ use tokio::runtime::Runtime;
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::{
     Adjustment, ChangeOptions, InstanceAdjustment, ServiceShift, ShiftTarget, Teardown,
+    TeardownTarget,
 };
 use trimtab_client::Error;
 use trimtab_client::policy::{Balancing, Policy};
@@ -95,6 +96,7 @@ impl Admin {
         // Errors from injected outages could trip the error rate guard, so force the change.
         let options = ChangeOptions {
             force: true,
+            redeploy: true,
             ..ChangeOptions::default()
         };
         let shifted = self.runtime.block_on(self.operator.shift(&shift, &options));
@@ -119,8 +121,7 @@ impl Admin {
     pub(crate) fn tear_down(&self, group: &str) {
         let teardown = Teardown {
             service: SERVICE.to_owned(),
-            group: group.to_owned(),
-            predecessors: false,
+            target: TeardownTarget::Group(group.to_owned()),
             idle_for: Some(Duration::ZERO),
             end_streams_after: None,
             ignore_alarms: false,

@@ -91,9 +91,9 @@ const CHANGES: &[(&str, &str, &str)] = &[
     // Add the field to `Change`.
     (
         "server/registry/src/model/command.rs",
-        "    pub retry: bool,
+        "    pub redeploy: bool,
 ",
-        "    pub retry: bool,
+        "    pub redeploy: bool,
     /// The ticket that asks for the change.
     pub ticket: String,
 ",
@@ -126,9 +126,9 @@ const CHANGES: &[(&str, &str, &str)] = &[
     ),
     (
         "server/registry/src/encoding/state.rs",
-        "    12 restored: Option<u64> = [uint64, optional],
+        "    11 restored: Option<u64> = [uint64, optional],
 ",
-        "    12 restored: Option<u64> = [uint64, optional],
+        "    11 restored: Option<u64> = [uint64, optional],
     13 ticket: String = [string],
 ",
     ),

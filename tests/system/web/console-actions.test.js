@@ -101,12 +101,12 @@ test('a rollout is paused, resumed, promoted and aborted', async (t) => {
     assert.deepEqual([rollout.state, route.weights.v2], [state, share]);
   }
 
-  await t.test('a rolled-back group needs an explicit --retry to receive traffic', async () => {
+  await t.test('a rolled-back group needs an explicit --redeploy to receive traffic', async () => {
     await button(page.getByRole('listitem', { name: 'v2' }), 'Set weight').click();
     const dialog = page.getByRole('dialog');
     await dialog.getByText('was reverted by a rollback').waitFor();
     assert.ok(await button(dialog, 'Set weight').isDisabled());
-    await button(dialog, 'Preview with --retry').click();
+    await button(dialog, 'Preview with --redeploy').click();
     await confirm(page, 'Set weight');
     assert.deepEqual(await weights('search'), { v1: 9900, v2: 100 });
   });

@@ -100,7 +100,7 @@ function routesOf(description) {
       return {
         path,
         kind: path.endsWith('/forget') ? 'forget' : 'change',
-        json: { ...fields, retry: true },
+        json: { ...fields, redeploy: true },
       };
     });
   });
@@ -215,7 +215,7 @@ for (const name of ['operator', 'proxy of an operator']) {
     assert.equal(await statusOf(client, { path: `${canary.path}?group=v2` }), 405);
     assert.deepEqual(await histories(), earlier);
 
-    const json = { group: 'v2', basis_points: 100 + earlier[0].length, retry: true };
+    const json = { group: 'v2', basis_points: 100 + earlier[0].length, redeploy: true };
     assert.equal(await statusOf(client, { ...canary, json }, { origin: client.origin }), 200);
     assert.equal((await histories())[0][0].after.weights.v2, json.basis_points);
   });

@@ -215,7 +215,7 @@ impl Scenario<'_> {
                     .into(),
                 ..Plan::default()
             },
-            replace: false,
+            restart: false,
         };
 
         let admin = self.admin()?;

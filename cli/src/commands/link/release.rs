@@ -28,6 +28,7 @@ pub(super) fn destination(view: &View, status: InstanceStatus) -> Destination<Gr
             v1::GroupState::Standby => GroupState::Standby,
             v1::GroupState::Dark | v1::GroupState::Unspecified => GroupState::Dark,
             v1::GroupState::Retiring => GroupState::Retiring,
+            v1::GroupState::Withdrawn => GroupState::Withdrawn,
             v1::GroupState::TornDown => GroupState::TornDown,
             v1::GroupState::RolledBack => GroupState::RolledBack,
             v1::GroupState::Remote => GroupState::Remote,
@@ -72,11 +73,11 @@ pub(super) fn to_import(view: &View) -> Vec<&Instance> {
 /// largest candidate's capacity are dropped, and the oldest of the rest is chosen. During a
 /// rollout, that is the control, unless it has been scaled down.
 ///
-/// Dark groups are never imported, because they're unproven. Groups that the remote region imported
-/// from elsewhere are also excluded.
+/// Dark and withdrawn groups are never imported, because they're unproven. Groups that the remote
+/// region imported from elsewhere are also excluded.
 fn group_to_import(view: &View, status: InstanceStatus) -> Option<&str> {
     let Destination { level, groups } = destination(view, status);
-    if matches!(level, Level::Dark | Level::Remote) {
+    if matches!(level, Level::Dark | Level::Withdrawn | Level::Remote) {
         return None;
     }
 

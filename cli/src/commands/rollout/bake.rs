@@ -28,7 +28,7 @@ The command is safe to repeat: it joins a running bake, and returns the stored r
 finished deploy. If the running bake has other signal options, it waits and then runs its own.
 
 Exit codes:
-  0  passed, or not analyzed because there is no previous release
+  0  passed, or not analyzed (a first deploy, or no traffic with --if-no-data continue)
   5  rolled back, or taken over by another change
   6  held, paused or interrupted; the analysis continues
 
@@ -42,11 +42,11 @@ pub(crate) struct BakeArgs {
     /// Service name
     service: String,
 
-    /// Release to analyze. It must be receiving traffic
+    /// Release to analyze. It must be the latest deploy
     group: String,
 
     /// Minimum bake duration [default: 10m]
-    #[arg(long = "for", value_name = "DURATION", value_parser = positive_duration)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = bake_time)]
     time: Option<Duration>,
 
     /// Never change the weights: hold the bake and show the verdict instead
@@ -55,7 +55,7 @@ pub(crate) struct BakeArgs {
 
     /// Start over at the current share with these options, instead of joining an earlier bake
     #[arg(long)]
-    replace: bool,
+    restart: bool,
 
     #[command(flatten)]
     file: PlanFileArgs,
@@ -79,7 +79,7 @@ pub(crate) async fn run(args: &BakeArgs, context: &Context) -> Result<(), CliErr
             group: args.group.clone(),
         }],
         plan: from_flags.or(args.file.read()?).into_bake(),
-        replace: args.replace,
+        restart: args.restart,
     };
 
     loop {
@@ -97,6 +97,16 @@ pub(crate) async fn run(args: &BakeArgs, context: &Context) -> Result<(), CliErr
 
         wait::follow_earlier_bake(context, response.rollout()).await?;
     }
+}
+
+fn bake_time(text: &str) -> Result<Duration, String> {
+    let time = positive_duration(text).map_err(|error| error.to_string())?;
+    let plan = trimtab_registry::rollout::Plan {
+        bake_seconds: time.as_secs().try_into().unwrap_or(u32::MAX),
+        ..Default::default()
+    };
+    plan.check().map_err(|invalid| invalid.rule.to_string())?;
+    Ok(time)
 }
 
 fn announce(response: &StartRolloutResponse, context: &Context) {

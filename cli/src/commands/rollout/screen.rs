@@ -7,8 +7,8 @@ use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState, RolloutTarget, Sign
 
 use crate::output::format::{author, format_age, format_seconds};
 use crate::output::rollout::{
-    awaited_step, canaries, description, has_ended, is_at_starting_share, is_bake, noun, release,
-    service, style,
+    awaited_step, description, has_ended, is_at_starting_share, is_bake, noun, release, service,
+    style,
 };
 use crate::output::table::{DIM, NOTICE, PLAIN, wrapped};
 
@@ -261,12 +261,6 @@ fn suggestions(rollout: &Rollout) -> Vec<Suggestion> {
         RolloutState::Held if is_at_starting_share(rollout) => {
             vec![suggest("promote", "to accept it without a verdict"), abort]
         }
-        RolloutState::RolledBack if is_bake(rollout) => {
-            vec![Suggestion::new(
-                format!("canary {release} --retry"),
-                "to try again",
-            )]
-        }
         RolloutState::Starting | RolloutState::Unspecified => vec![abort],
         RolloutState::Progressing => vec![suggest("pause", "to stay at this step"), abort],
         RolloutState::Paused if awaited_step(rollout).is_some() => {
@@ -286,13 +280,10 @@ fn suggestions(rollout: &Rollout) -> Vec<Suggestion> {
             commands
         }
         RolloutState::Completed => Vec::new(),
-        RolloutState::RolledBack => {
-            let retry = format!("rollout start {} --retry", canaries(rollout));
-            vec![Suggestion::new(
-                retry,
-                "to try again (add your original flags)",
-            )]
-        }
+        RolloutState::RolledBack => vec![Suggestion::new(
+            format!("teardown {release}"),
+            "to stop its instances",
+        )],
         RolloutState::TakenOver => vec![Suggestion::new(
             format!("history {service}"),
             "to see the change",

@@ -22,6 +22,9 @@ The last step at or below 50% is the bake, which continues until there is enough
 canary's error rate and latency are within tolerance. After the final step, the canary receives all
 traffic. Use --dry-run to list the signals that will be analyzed and their thresholds.
 
+Like `trimtab canary`, this rolls back another release's unfinished canary. A service's first deploy
+succeeds as not analyzed.
+
 Deploy jobs are safe to retry: if these canaries already have a rollout, the command joins it and
 leaves its plan unchanged. For exit codes, see `trimtab rollout wait --help`.
 
@@ -31,8 +34,7 @@ Examples:
   trimtab rollout start catalog v42 --plan plan.toml --no-wait
   trimtab rollout start catalog v42 --steps 10%,50% --bake 5m --pause-at 10%
   trimtab rollout start catalog v42 --threshold latency=1.5x --ignore 'success-rate:GET /old'
-  trimtab rollout start catalog v42 --check ./smoke-test
-  trimtab rollout start catalog v43 --replace      abort v42's rollout and try v43 instead";
+  trimtab rollout start catalog v42 --check ./smoke-test";
 
 const WAIT_HELP: &str =
     "Wait until the rollout is completed, rolled back, held or paused. This is the default";
@@ -47,14 +49,13 @@ pub(super) struct StartArgs {
     #[arg(required = true, value_name = "SERVICE GROUP | SERVICE=GROUP ...")]
     targets: Vec<String>,
 
-    /// Atomically roll back and replace an active rollout of these services that has different
-    /// groups or flags
+    /// If this release has a live rollout with other flags, roll it back and start again
     #[arg(long)]
-    replace: bool,
+    restart: bool,
 
-    /// Allow a release that was rolled back or already replaced
+    /// Deploy a standby, withdrawn or rolled-back release again
     #[arg(long)]
-    retry: bool,
+    redeploy: bool,
 
     #[command(flatten)]
     check: CheckArgs,
@@ -82,7 +83,7 @@ pub(super) struct StartArgs {
 pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliError> {
     let output = context.output;
     let options = ChangeOptions {
-        retry: args.retry,
+        redeploy: args.redeploy,
         ..args.request_id.apply(args.record.options())
     };
     let response = context
@@ -136,7 +137,7 @@ fn joined_note(rollout: &Rollout) -> String {
     let advice = if has_ended(rollout) {
         ""
     } else {
-        ". To restart it with different flags, add --replace"
+        ". To restart it with different flags, add --restart"
     };
     format!(
         "joined rollout {}, which keeps its original plan{advice}",
@@ -160,7 +161,7 @@ impl StartArgs {
                 check_timeout: self.check_timeout,
                 ..self.plan.plan().or(self.file.read()?)
             },
-            replace: self.replace,
+            restart: self.restart,
         })
     }
 }

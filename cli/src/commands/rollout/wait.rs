@@ -112,7 +112,7 @@ pub(super) async fn follow_earlier_bake(context: &Context, bake: &Rollout) -> Re
     }
 
     let hint =
-        "the running bake has different options; use --replace to restart it with the new options";
+        "the running bake has different options; use --restart to run it with the new options";
     report_outcome(context, &latest)
         .await
         .map_err(|error| match error.reason() {

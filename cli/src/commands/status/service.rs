@@ -51,10 +51,20 @@ fn render_header(status: &DescribeResponse) -> String {
         text.push_str(&wrapped("policy:", PLAIN, &overrides));
     }
 
+    if let Some(deploy) = &status.deploy {
+        let style = if deploy.is_unattended { NOTICE } else { PLAIN };
+        text.push_str(&wrapped("deploy:", style, &deploy.summary));
+
+        let command = format!("trimtab rollback {} {}", status.service, deploy.group);
+        let effect = format!("`{command}` {}", deploy.rollback_summary);
+        text.push_str(&wrapped("rollback:", PLAIN, &effect));
+    }
+
     if let Some(rollout) = &status.rollout {
         // Say what a rollout is waiting for. If it's held, its alarm already gives the reason.
         let is_waiting = rollout.state() == RolloutState::Progressing
-            || (rollout.can_step_back && rollout.cause() != RolloutCause::None);
+            || (rollout.can_step_back
+                && !matches!(rollout.cause(), RolloutCause::None | RolloutCause::NoData));
         let render = if is_waiting { description } else { summary };
         text.push_str(&rollout_line("", rollout, &render(rollout)));
     }
@@ -412,6 +422,7 @@ fn state_cell(state: GroupState) -> Cell {
         GroupState::RolledBack | GroupState::Retiring | GroupState::Unspecified => NOTICE,
         GroupState::Dark | GroupState::TornDown | GroupState::Remote => DIM,
         GroupState::Standby => PLAIN,
+        GroupState::Withdrawn => NOTICE,
     };
     Cell::styled(state.to_string(), style)
 }

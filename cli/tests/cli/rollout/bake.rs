@@ -36,7 +36,7 @@ fn failing_release_is_rolled_back() {
         failed_percent: 30,
         ..Faults::default()
     };
-    let output = ["error-rate fail", "trimtab canary catalog v2 --retry"];
+    let output = ["error-rate fail", "trimtab teardown catalog v2"];
     assert_contains_in_order(&bake_with(faults, ROLLED_BACK), &output);
 }
 
@@ -84,22 +84,22 @@ fn failed_bake_blocks_teardown_even_without_alarm() {
 
     releases.expect(0, "switch catalog v2 --force");
     let rejected = releases.expect(1, "teardown catalog v1 --dry-run");
-    assert_contains_in_order(&rejected.stderr, &["the latest bake of v2 didn't pass"]);
+    assert_contains_in_order(&rejected.stderr, &["v2 didn't pass its latest bake"]);
 }
 
 #[test]
 fn release_without_traffic_does_not_pass() {
     let releases = Releases::new(CATALOG);
     let rejected = releases.expect(1, "bake catalog v2 --for 1s");
-    assert_contains_in_order(&rejected.stderr, &["trimtab canary catalog v2"]);
+    assert_contains_in_order(&rejected.stderr, &["v2 receives no traffic"]);
 
     releases.expect(0, "canary catalog v2");
     releases.expect(HELD, "bake catalog v2 --for 1s");
     let joined = releases.expect(HELD, "bake catalog v2 --for 1s --if-no-data continue");
-    assert_contains_in_order(&joined.stderr, &["--replace"]);
+    assert_contains_in_order(&joined.stderr, &["--restart"]);
     releases.expect(
         0,
-        "bake catalog v2 --for 1s --if-no-data continue --replace",
+        "bake catalog v2 --for 1s --if-no-data continue --restart",
     );
 }
 

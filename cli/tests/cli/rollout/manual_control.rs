@@ -86,7 +86,6 @@ fn invalid_plan_error_identifies_flag() {
     let usage = releases.expect(2, "rollout start catalog v2 --check true --no-wait");
     assert_contains_in_order(&usage.stderr, &["--check"]);
     releases.expect_error(1, "not_found", "rollout start catalog v9");
-    releases.expect_error(1, "rejected", "rollout start catalog v1");
     assert_eq!(releases.weights("catalog"), only("v1"));
 }
 
@@ -99,9 +98,7 @@ fn second_start_joins_or_replaces() {
     assert_eq!(joined["joined"], true);
     assert_eq!(releases.weights("catalog"), json!({"v1": 9_900, "v2": 100}));
 
-    let other = releases.expect(1, "rollout start catalog v3");
-    assert_contains_in_order(&other.stderr, &["--replace"]);
-    let second = releases.job("rollout start catalog v3 --replace --wait", None);
+    let second = releases.job("rollout start catalog v3 --wait", None);
     second.wait_for_stderr("v3 at 1%");
     assert_eq!(releases.weights("catalog"), json!({"v1": 9_900, "v3": 100}));
     // The first job reports its own rollout's outcome, not the replacement's.
@@ -117,7 +114,6 @@ fn only_rollback_or_hotfix_can_change_weights_during_rollout() {
     for change in [
         "switch catalog v2",
         "canary catalog v2 --share 50%",
-        "canary catalog v3 --share 1%",
         "shift catalog v1=50 v2=50",
         "teardown catalog v1",
     ] {
@@ -132,10 +128,10 @@ fn only_rollback_or_hotfix_can_change_weights_during_rollout() {
     assert_eq!(releases.rollout()["state"], "rolled_back");
     assert_eq!(releases.weights("catalog"), only("v1"));
 
-    releases.expect(0, "rollout start catalog v2 --retry");
+    releases.expect(0, "rollout start catalog v2 --redeploy");
     assert_contains_in_order(&releases.expect(0, "switch catalog v3").stderr, &ends);
     let ended = releases.expect(ROLLED_BACK, "rollout wait catalog");
-    assert_contains_in_order(&ended.stderr, &["not completed: v2 TAKEN OVER"]);
+    assert_contains_in_order(&ended.stderr, &["not completed: v2 ROLLED BACK"]);
     assert_eq!(releases.weights("catalog"), only("v3"));
 }
 

@@ -48,18 +48,17 @@ fn errors_in_one_service_roll_back_all_services() {
     let _caller = Caller::start(&releases, services, faults);
     let start = "rollout start catalog=v2 cart=v3 --steps 10%,50% --step-time 1s --wait";
     let ended = releases.expect(ROLLED_BACK, start);
-    let retry = "trimtab rollout start cart=v3 catalog=v2 --retry";
     let printed = [
         "cart=v3 catalog=v2 ROLLED BACK",
         "error-rate fail failed requests 30.00%",
-        retry,
+        "trimtab teardown cart v3",
     ];
     assert_contains_in_order(&ended.stdout, &printed);
     assert_contains_in_order(&ended.stderr, &["in effect on"]);
     for service in services {
         assert_eq!(releases.weights(service), only("v1"));
     }
-    assert_contains_in_order(&releases.expect(1, start).stderr, &["--retry"]);
+    assert_contains_in_order(&releases.expect(1, start).stderr, &["--redeploy"]);
 
     let waited = releases.expect(ROLLED_BACK, "rollout wait cart --output json");
     let response: Value = serde_json::from_str(&waited.stdout).unwrap();

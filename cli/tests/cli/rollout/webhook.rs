@@ -188,7 +188,7 @@ fn text_format_is_delivered_and_rejected_events_do_not_block_queue() {
             .to_string()
             .contains("rollout.started event was dropped")
     });
-    registry.json(&split_args("switch catalog v3"));
+    registry.json(&split_args("switch catalog v1"));
     assert_contains_in_order(&next_text(), &["was taken over"]);
 
     registry.until(&["cluster", "status"], |status| {

@@ -56,7 +56,7 @@ fn deployer_can_only_change_its_own_services() {
         "rollout abort cart",
         "rollback cart",
         "switch cart v1",
-        "rollout start cart v3 --replace",
+        "rollout start cart v3 --restart",
     ] {
         rejected(line, "not pay, which shares a rollout with cart");
     }

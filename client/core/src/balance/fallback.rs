@@ -73,6 +73,8 @@ pub enum FallbackLevel {
     Dark,
     /// Groups that are being torn down.
     Retiring,
+    /// Groups that an operator moved traffic away from.
+    Withdrawn,
     /// Groups imported from another region.
     Remote,
     /// No eligible group is reachable.
@@ -86,6 +88,7 @@ impl fmt::Display for FallbackLevel {
             Self::Standby => "falling back to standby groups",
             Self::Dark => "falling back to dark groups",
             Self::Retiring => "falling back to retiring groups",
+            Self::Withdrawn => "falling back to withdrawn groups",
             Self::Remote => "falling back to another region",
             Self::Nothing => "no instances available",
         })
@@ -135,11 +138,11 @@ impl Fallback {
 
 /// Returns the levels that `policy` allows, in order of preference.
 fn allowed_levels(policy: FallbackPolicy) -> &'static [FallbackLevel] {
-    use FallbackLevel::{Dark, Remote, Retiring, Standby, Weighted};
+    use FallbackLevel::{Dark, Remote, Retiring, Standby, Weighted, Withdrawn};
     match policy {
         FallbackPolicy::None => &[Weighted],
         FallbackPolicy::Standby => &[Weighted, Standby, Retiring, Remote],
-        FallbackPolicy::Dark => &[Weighted, Standby, Dark, Retiring, Remote],
+        FallbackPolicy::Dark => &[Weighted, Standby, Dark, Retiring, Withdrawn, Remote],
     }
 }
 
@@ -182,6 +185,7 @@ impl<T> CandidateGroup<T> {
         match self.state {
             _ if self.weight > 0 => FallbackLevel::Weighted,
             GroupState::Retiring => FallbackLevel::Retiring,
+            GroupState::Withdrawn => FallbackLevel::Withdrawn,
             GroupState::Remote => FallbackLevel::Remote,
             GroupState::Dark => FallbackLevel::Dark,
             GroupState::RolledBack => FallbackLevel::Nothing,

@@ -160,6 +160,7 @@ impl From<&Policy> for wire::RoutePolicy {
 fn state_from_wire(state: wire::GroupState) -> GroupState {
     match state {
         wire::GroupState::Active => GroupState::Active,
+        wire::GroupState::Withdrawn => GroupState::Withdrawn,
         wire::GroupState::Standby => GroupState::Standby,
         wire::GroupState::RolledBack | wire::GroupState::TornDown => GroupState::RolledBack,
         wire::GroupState::Remote => GroupState::Remote,

@@ -51,7 +51,7 @@ export function servicePage(service) {
   const content = (status) => {
     assignColors(status);
     const changes = history.poll(`${status.revision} ${status.rollout?.state}`)?.changes ?? [];
-    const traffic = h('div', { key: 'traffic' }, trafficCard(status, changes));
+    const traffic = h('div', { key: 'traffic' }, trafficCard(status));
     const evidence = h(
       'div.beside',
       { key: 'evidence' },

@@ -1,7 +1,7 @@
 // The traffic diagram: flow from callers to groups, with configured and observed weights.
 
 /** @import { Child } from '../dom.js' */
-/** @import { DescribeResponse, GroupStatus, RouteChange } from 'trimtab-api' */
+/** @import { DescribeResponse, GroupStatus } from 'trimtab-api' */
 import { rollBack, setShare, startRollout } from '../actions.js';
 import { actionButton } from '../dialog.js';
 import { h } from '../dom.js';
@@ -30,21 +30,18 @@ const FULL_WIDTH = 30;
 const ROW_HEIGHT = 64;
 const FIRST_SHARE = 100;
 
-/**
- * @param {DescribeResponse} status
- * @param {RouteChange[]} changes Newest first.
- */
-export function trafficCard(status, changes) {
+/** @param {DescribeResponse} status */
+export function trafficCard(status) {
   const { groups, fallback_route: fallback, no_instance_requests: lost } = status;
   if (groups.length === 0)
     return card('Traffic', null, empty('No groups', h('p', {}, 'No instances are registered.')));
-  const newest = newestRelease(status, changes);
   const shown = groups.some(isInUse) ? groups.filter(isInUse) : groups;
   const collapsed = groups.filter((group) => !shown.includes(group));
-  const rows = shown.map((group) => row(status, group, group.name === newest));
+  const rows = shown.map((group) => row(status, group));
   return card(
     'Traffic',
     h('span.muted', {}, observation(status)),
+    deployNotice(status),
     fallback &&
       notice(
         'warn',
@@ -99,17 +96,13 @@ function directRequests({ route, window_ms }, { name, direct_requests: requests 
   return notice('info', `${text}${rules.length > 0 ? `: ${rules.join('; ')}` : ''}.`);
 }
 
-/**
- * Finds the active group that most recently started receiving traffic. Rolling back an older group
- * would only send this one more.
- * @type {(status: DescribeResponse, changes: RouteChange[]) => string | undefined}
- */
-function newestRelease({ route }, changes) {
-  const raised = changes.flatMap(({ before, after, kind }) => {
-    const groups = before && after && kind !== 'rollback' ? Object.keys(after.weights) : [];
-    return groups.filter((group) => !before?.weights[group]);
-  });
-  return raised.find((group) => route?.weights[group]);
+/** @param {DescribeResponse} status */
+function deployNotice({ deploy }) {
+  if (!deploy) return null;
+  return notice(
+    deploy.is_unattended ? 'warn' : 'info',
+    `Latest deploy: ${deploy.summary}. Rolling it back ${deploy.rollback_summary}.`,
+  );
 }
 
 /** @param {DescribeResponse} status */
@@ -155,8 +148,8 @@ function lines({ service, groups }) {
   return h('div.flow-lines', {}, h('svg', attributes, paths));
 }
 
-/** @type {(status: DescribeResponse, group: GroupStatus, isNewest: boolean) => Child} */
-function row(status, group, isNewest) {
+/** @type {(status: DescribeResponse, group: GroupStatus) => Child} */
+function row(status, group) {
   const { name, intended_basis_points: intended, observed_basis_points: observed } = group;
   const hasAlarm = status.alarms.some(
     (alarm) =>
@@ -200,7 +193,7 @@ function row(status, group, isNewest) {
         : ['Mean', `~${latency(estimate)}`],
       ['p99', latency(group.latency_p99_ms)],
     ]),
-    actions(status, group, isNewest),
+    actions(status, group),
   );
 }
 
@@ -218,25 +211,27 @@ function role({ rollout }, { name, state }) {
   return state === 'dark' ? 'No weight yet' : label(state);
 }
 
-/** @type {(status: DescribeResponse, group: GroupStatus, isNewest: boolean) => Child} */
+/** @type {(status: DescribeResponse, group: GroupStatus) => Child} */
 function actions(
-  { service, groups, rollout, route },
+  { service, groups, rollout, route, deploy },
   { name, state, intended_basis_points: weight },
-  isNewest,
 ) {
   // An active rollout controls the weights and has its own buttons.
   if (groups.length < 2 || state === 'remote' || (rollout && isLive(rollout) && !isBake(rollout)))
     return null;
-  const hasOnlyRules = weight === 0 && route?.rules.some((rule) => rule.group === name);
+  const isDeployed = weight > 0 && deploy?.group === name;
+  const isCanary = isDeployed || !['active', 'standby'].includes(state);
+  const needsRedeploy = ['withdrawn', 'rolled_back'].includes(state);
+  const hasOnlyRules = weight === 0 && state !== 'standby' && route?.rules.some((rule) => rule.group === name);
   return h(
     'div.actions',
     {},
-    (isNewest || hasOnlyRules) &&
+    (isDeployed || hasOnlyRules) &&
       actionButton({ ...rollBack(service, name), label: 'Roll back' }, 'small caution'),
-    ['dark', 'torn_down', 'rolled_back'].includes(state) &&
-      actionButton(startRollout(service, name, state === 'rolled_back'), 'small'),
+    (needsRedeploy || ['dark', 'torn_down'].includes(state)) &&
+      actionButton(startRollout(service, name, needsRedeploy), 'small'),
     weight < TOTAL_WEIGHT &&
       state !== 'retiring' &&
-      actionButton(setShare(service, name, weight || FIRST_SHARE, route?.weights ?? {}), 'small'),
+      actionButton(setShare(service, name, weight || FIRST_SHARE, route?.weights ?? {}, isCanary),  'small'),
   );
 }

@@ -149,7 +149,7 @@ impl Service {
         self.apply(&Command::StartRollout(StartRollout {
             canaries: vec![canary],
             plan,
-            replace: false,
+            restart: false,
             change: Change::default(),
         }));
         self.apply(&Command::UpdateRollout(UpdateRollout {

@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::model::command::{Change, KnownRoute};
-use crate::model::group::Group;
+use crate::model::deploy::{Analysis, Deploy};
+use crate::model::group::{Group, Standing};
 use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::limits::GROUPS_MAX;
 use crate::model::name::GroupName;
@@ -186,17 +187,14 @@ pub(crate) fn recover(
     let recovery = service.set_route(revision, new, &change);
 
     service.baseline = report.baseline;
-    for (name, number) in report.release_order.iter().zip(1..) {
-        if let Some(group) = service.groups.get_mut(name) {
-            group.release_number = number;
-        }
-    }
 
     // Drop empty groups left over from an earlier report.
     let is_in_route = |name: &GroupName| route.groups().any(|named| named == name);
     service
         .groups
         .retain(|name, group| group.instances > 0 || is_in_route(name));
+
+    recover_deploy(service, revision, report);
 
     let rolled_back = report.rolled_back.iter().filter(|name| !is_in_route(name));
     for name in rolled_back.take(GROUPS_MAX) {
@@ -210,15 +208,60 @@ pub(crate) fn recover(
     }
 }
 
+/// Restores the deploy record, along with the standby and withdrawn groups.
+fn recover_deploy(service: &mut Service, revision: Revision, report: &KnownRoute) {
+    if let Some(deploy) = &report.deploy {
+        for (name, _) in deploy.previous.iter().flat_map(|weights| weights.iter()) {
+            recover_idle_group(service, name, Standing::Served, revision);
+        }
+        recover_idle_group(service, &deploy.release, Standing::Withdrawn, revision);
+
+        // The other instances are still registering, so the current capacity says nothing.
+        service.deploy = Some(Deploy {
+            release: deploy.release.clone(),
+            previous: deploy
+                .previous
+                .as_ref()
+                .and_then(|weights| weights.without(&deploy.release)),
+            bucket_order: report.bucket_order.clone(),
+            capacity_before: report.baseline.unwrap_or_default(),
+            started: revision,
+            started_at: Timestamp::UNIX_EPOCH,
+            is_replaceable: false,
+            analysis: Analysis::NotStarted,
+        });
+    }
+
+    for name in &report.withdrawn {
+        recover_idle_group(service, name, Standing::Withdrawn, revision);
+    }
+}
+
+/// Sets the standing of a group with no weight, whose instances may not have registered yet.
+fn recover_idle_group(
+    service: &mut Service,
+    name: &GroupName,
+    standing: Standing,
+    revision: Revision,
+) {
+    let has_room = service.groups.len() < GROUPS_MAX || service.group(name).is_some();
+    if has_room && service.weight(name) == 0 && !name.is_remote() {
+        let group = service.groups.entry(name.clone());
+        group
+            .or_insert_with_key(|name| Group::new(name.clone(), revision))
+            .standing = standing;
+    }
+}
+
 /// Clears the route, its history and the group state derived from it.
 fn clear_route(service: &mut Service) {
     service.history.clear();
     service.route = None;
+    service.deploy = None;
     service.removed_rollbacks.clear();
 
     for group in service.groups.values_mut() {
-        group.had_weight = false;
-        group.release_number = 0;
+        group.standing = Standing::New;
         group.rolled_back_by = None;
     }
 }
@@ -247,7 +290,8 @@ impl KnownRoute {
             rules: route.rules,
             bucket_order: Vec::new(),
             rolled_back: Vec::new(),
-            release_order: Vec::new(),
+            withdrawn: Vec::new(),
+            deploy: None,
             baseline: None,
         }
     }
@@ -312,8 +356,9 @@ impl Service {
             ChangeKind::Created => group.created == newest.revision,
             _ => self.guessed_since().is_some() && group.created <= newest.revision,
         };
-        self.groups()
-            .any(|group| !group.had_weight && !group.retiring && appeared_with_route(group))
+        self.groups().any(|group| {
+            group.standing == Standing::New && !group.retiring && appeared_with_route(group)
+        })
     }
 
     /// Returns whether a traffic split was recovered and no operator has changed or confirmed it.
@@ -358,7 +403,8 @@ impl Service {
                 rules: route.rules.clone(),
                 bucket_order: route.bucket_order.clone(),
                 rolled_back: Vec::new(),
-                release_order: self.release_order(route),
+                withdrawn: Vec::new(),
+                deploy: None,
                 baseline: self.baseline,
             }));
         }

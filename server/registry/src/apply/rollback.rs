@@ -1,39 +1,35 @@
 //! Plans rollbacks without modifying the registry.
 //!
-//! A rollback either takes traffic away from one release (`weights`) or restores an entire earlier
-//! route (`full_route`). Guessing the operator's intent could restore a bad release, so an
-//! ambiguous request is rejected with a list of explicit alternatives.
+//! A rollback either takes traffic away from one release, using the service's deploy record, or
+//! restores an entire earlier route (`full_route`).
 
 mod full_route;
-mod weights;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use self::full_route::{at_revision, before_last_change};
-use self::weights::route_without;
 use crate::apply::shift::{RoutePlan, unknown_group};
 use crate::guards::capacity::{CapacityGuard, MinReady};
-use crate::model::command::{Change, RollbackTarget, Undo};
+use crate::model::command::{Change, Undo};
 use crate::model::destination::Level;
-use crate::model::group::{Group, GroupState, Tally};
-use crate::model::history::{ChangeKind, RouteChange};
+use crate::model::group::{GroupState, Standing, Tally};
+use crate::model::history::ChangeKind;
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::notice::{NextStep, Notice, Verb};
-use crate::model::rejection::{Rejection, RollbackBlocked, TooFewReady};
+use crate::model::rejection::{Rejection, RollbackBlocked, TooFewReady, percent};
 use crate::model::revision::Revision;
 use crate::model::route::{Route, format_weights};
 use crate::model::service::{NewRoute, Service};
 use crate::model::state::Registry;
 
-/// Maximum number of alternatives to suggest in a rejection.
+/// Maximum number of releases to suggest in a rejection.
 const CHOICES_MAX: usize = 10;
 
 /// Whether a rollback is subject to the guards that `force` overrides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RollbackMode {
     Guarded,
-    /// Traffic may go to a newer release, or to groups with no usable instances.
+    /// Traffic may go to groups with no usable instances.
     Forced,
 }
 
@@ -47,22 +43,11 @@ impl RollbackMode {
     }
 }
 
-/// The route after a rollback.
-struct RestoredRoute {
-    route: Arc<Route>,
-    /// The revision that originally created the route, or `None` if the weights are new.
-    origin: Option<Revision>,
-    warnings: Vec<Notice>,
-}
-
 impl Registry {
     /// Returns the groups that can be rolled back without `force`, each with the capacity shortage
     /// that its rollback would cause, if any.
     ///
     /// As in a rollout, a shortage means less than 75% of the required capacity.
-    ///
-    /// A group is omitted if it's the service's only release, or if rolling it back would change
-    /// nothing or send traffic to a newer release.
     pub fn rollback_candidates(
         &self,
         name: &ServiceName,
@@ -78,34 +63,19 @@ impl Registry {
         let tallies = service.tally();
         let guard = CapacityGuard::new(service, current, &tallies);
         for group in service.groups() {
-            let request = RollbackTarget {
-                service: name.clone(),
-                undo: Undo::Group(Some(group.name.clone())),
-                expected: None,
-            };
+            let undo = Undo::Group(Some(group.name.clone()));
             let Ok(RoutePlan { new: Some(new), .. }) =
-                plan(service, current, &request, RollbackMode::Guarded)
+                plan(service, current, &undo, RollbackMode::Guarded)
             else {
                 continue;
             };
 
             // Skip the capacity check on failover: the other region's capacity is unknown, and the
             // operator has opted in to using it.
-            if fails_over(service, &new.route, std::slice::from_ref(&group.name)) {
-                candidates.insert(group.name.clone(), None);
-                continue;
-            }
-
-            let too_small = new
-                .route
-                .weights
-                .iter()
-                .filter(|(gaining, weight)| *weight > current.weights.get(gaining))
-                .filter_map(|(gaining, weight)| {
-                    guard.shortage(gaining, weight, MinReady::Proportional)
-                })
-                .find(|shortage| !shortage.is_within_tolerance());
-            candidates.insert(group.name.clone(), too_small);
+            let shortage = guard
+                .severe_shortage(&new.route.weights)
+                .filter(|_| !fails_over(service, &new.route, Some(&group.name)));
+            candidates.insert(group.name.clone(), shortage);
         }
         candidates
     }
@@ -115,93 +85,168 @@ impl Registry {
 pub(crate) fn plan(
     service: &Service,
     current: &Route,
-    request: &RollbackTarget,
+    undo: &Undo,
     mode: RollbackMode,
 ) -> Result<RoutePlan, Rejection> {
-    let tallies = service.tally();
-    let guard = CapacityGuard::new(service, current, &tallies);
-    let shortages = |route: &Route, min_ready| {
-        route
-            .weights
-            .iter()
-            .filter_map(|(group, weight)| guard.shortage(group, weight, min_ready))
-            .map(|shortage| Notice::from(shortage.to_string()))
-            .collect::<Vec<_>>()
-    };
-
-    let mut rolled_back = Vec::new();
-    let mut named_group = None;
-    let restored_route = match &request.undo {
-        Undo::Group(group) => {
-            rolled_back = groups_to_roll_back(service, group.as_ref());
-            named_group = group.as_ref();
-            if named_group.is_none() {
-                check_no_newer_rule(service, current, &rolled_back)?;
-            }
-
-            let has_rules = named_group.is_some_and(|name| current.rules.targets(name));
-            match already_undone_notice(service, current, named_group) {
-                None => without_group(service, current, named_group, mode)?,
-                Some(notice) if rolled_back.is_empty() && !has_rules => {
-                    return Ok(RoutePlan {
-                        new: None,
-                        rolled_back,
-                        warnings: [vec![notice], shortages(current, MinReady::Instances(1))]
-                            .concat(),
-                    });
-                }
-                // The group has no weight, but still needs to be marked as rolled back or have its
-                // rules removed.
-                Some(_) => same_weights(service, current, &rolled_back),
-            }
+    let mut planned = match (undo, service.deploy()) {
+        (Undo::Since(revision), _) => full_route::at_revision(service, *revision)?,
+        (Undo::Group(Some(group)), _) => without_group(service, current, group)?,
+        (Undo::Group(None), Some(deploy)) => without_group(service, current, &deploy.release)?,
+        (Undo::Group(None), None) => {
+            return Err(blocked(
+                service,
+                RollbackBlocked::NoDeploy(service.name().clone()),
+            ));
         }
-        Undo::LastChange => before_last_change(service, current)?,
-        Undo::Since(revision) => at_revision(service, *revision)?,
     };
-
-    let RestoredRoute {
-        route,
-        origin,
-        mut warnings,
-    } = restored_route;
+    let route = planned.new.as_ref().map_or(current, |new| &new.route);
+    let rolled_back = planned.rolled_back.as_ref();
 
     // Unless forced, a rollback must leave traffic with somewhere to go.
-    let is_failover = fails_over(service, &route, &rolled_back);
-    let has_destination = has_usable_instance(&route, &tallies) || is_failover;
-    if mode == RollbackMode::Guarded && route.weights != current.weights && !has_destination {
-        return Err(none_ready_rejection(service, current, &route));
+    let tallies = service.tally();
+    match check_ready(service, current, route, rolled_back) {
+        Err(_) if has_suspect_instance(route, &tallies) => {
+            planned.warnings.push(suspect_warning(service, route));
+        }
+        Err(rejection) if mode == RollbackMode::Guarded => return Err(rejection),
+        _ => {}
     }
 
-    // An unchanged route adds no load, so only warn about groups with no ready instances.
-    let min_ready = if *route == *current {
+    // A withdrawn release has no weight, but may be serving as the only fallback.
+    if let (Some(group), RollbackMode::Guarded) = (rolled_back, mode)
+        && service.group_state(group) == Some(GroupState::Withdrawn)
+    {
+        service.check_ready_without(group.as_str(), |instance| instance.group() == group)?;
+    }
+
+    // Unchanged weights add no load, so only warn about groups with no ready instances.
+    let min_ready = if route.weights == current.weights {
         MinReady::Instances(1)
     } else {
         MinReady::Proportional
     };
-    warnings.extend(shortages(&route, min_ready));
-
-    // If there are usable instances but none is READY, they must all be SUSPECT.
-    if has_usable_instance(&route, &tallies)
-        && check_ready(service, current, &route, &rolled_back).is_err()
-    {
-        warnings.push(suspect_warning(service, &route));
-    }
-    if is_failover {
-        warnings.push(failover_warning(service, &route));
+    let guard = CapacityGuard::new(service, current, &tallies);
+    for (group, weight) in route.weights.iter() {
+        if let Some(shortage) = guard.shortage(group, weight, min_ready) {
+            planned.warnings.push(shortage.to_string().into());
+        }
     }
 
-    // Remove the rolled-back groups' rules, which would otherwise keep sending them traffic.
-    let should_keep = |name: &GroupName| Some(name) != named_group && !rolled_back.contains(name);
-    let route = Arc::new(route.filter_rules(should_keep));
+    if fails_over(service, route, rolled_back) {
+        planned.warnings.push(failover_warning(service, route));
+    }
+    Ok(planned)
+}
+
+/// Plans a route in which a group has no weight or rules.
+fn without_group(
+    service: &Service,
+    current: &Route,
+    name: &GroupName,
+) -> Result<RoutePlan, Rejection> {
+    let earlier_rollback = match service.group(name) {
+        Some(group) => group.rolled_back_by.as_ref(),
+        None => service.removed_rollbacks.get(name),
+    };
+    if let Some(rollback) = earlier_rollback.filter(|_| !current.rules.targets(name)) {
+        let text = format!(
+            "nothing to change: {} {name} already receives no traffic, following {rollback}. The \
+             weights are {}",
+            service.name(),
+            format_weights(&current.weights)
+        );
+        return Ok(RoutePlan {
+            warnings: vec![text.into()],
+            ..RoutePlan::default()
+        });
+    }
+
+    let group = service
+        .group(name)
+        .ok_or_else(|| unknown_group(service, name))?;
+    if name.is_remote() {
+        return Err(Rejection::GroupRemote(name.clone()));
+    }
+
+    let (route, warnings) = if group.standing == Standing::Served && earlier_rollback.is_none() {
+        let route =
+            route_before(service, current, name).map_err(|cause| blocked(service, cause))?;
+        let warnings = missing_group_warnings(service, &route);
+        (route, warnings)
+    } else {
+        // The group is still marked, because a deploy job may be about to send it traffic.
+        let text = format!(
+            "{name} had no weight, so the weights remain {}. It's now marked as rolled back",
+            format_weights(&current.weights)
+        );
+        (current.clone(), vec![text.into()])
+    };
+
     Ok(RoutePlan {
-        new: Some(NewRoute {
-            route,
-            kind: ChangeKind::Rollback,
-            restored: origin,
-        }),
-        rolled_back,
+        rolled_back: Some(name.clone()),
         warnings,
+        ..rollback_to(route.filter_rules(|other| other != name), None)
     })
+}
+
+/// Returns the current route with the weights from before `group` was deployed.
+fn route_before(
+    service: &Service,
+    current: &Route,
+    group: &GroupName,
+) -> Result<Route, RollbackBlocked> {
+    let name = service.name().clone();
+    let Some(deploy) = service.deploy() else {
+        // After data loss, any member of a split could be the canary.
+        let may_be_canary = service.was_recovered() && current.weights.get(group) > 0;
+        return match current.weights.without(group) {
+            Some(others) if may_be_canary => Ok(current.with_weights(others)),
+            _ => Err(RollbackBlocked::NoDeploy(name)),
+        };
+    };
+
+    if deploy.release != *group {
+        return Err(RollbackBlocked::NotDeployed {
+            service: name,
+            group: group.clone(),
+            deployed: deploy.release.clone(),
+        });
+    }
+    match service.rollback_weights() {
+        Some(weights) => Ok(current.with_weights_in_order(weights, &deploy.bucket_order)),
+        None => Err(RollbackBlocked::GroupsGone {
+            service: name,
+            group: group.clone(),
+        }),
+    }
+}
+
+fn rollback_to(route: Route, restored: Option<Revision>) -> RoutePlan {
+    RoutePlan {
+        new: Some(NewRoute {
+            route: Arc::new(route),
+            kind: ChangeKind::Rollback,
+            restored,
+        }),
+        ..RoutePlan::default()
+    }
+}
+
+/// Warns about each group that had weight before the deploy but isn't in the `restored` route.
+fn missing_group_warnings(service: &Service, restored: &Route) -> Vec<Notice> {
+    let previous = service.deploy().and_then(|deploy| deploy.previous.as_ref());
+
+    let mut warnings = Vec::new();
+    for (name, weight) in previous.into_iter().flat_map(|weights| weights.iter()) {
+        if restored.weights.get(name) == 0 {
+            let share = percent(weight);
+            let text = format!(
+                "group {name} is gone, so its previous {share}% share goes to the other groups"
+            );
+            warnings.push(text.into());
+        }
+    }
+    warnings
 }
 
 /// Builds the warning for a route whose usable instances are all SUSPECT.
@@ -225,312 +270,74 @@ fn failover_warning(service: &Service, route: &Route) -> Notice {
     Notice::new(text, status)
 }
 
-// === Group rollbacks ===
+/// Builds the rejection for a blocked rollback, with the safe alternatives.
+fn blocked(service: &Service, cause: RollbackBlocked) -> Rejection {
+    let step = |purpose: String, verb| NextStep::new(purpose, verb).service(service.name());
 
-/// Returns the groups to mark as rolled back.
-///
-/// A dark group is marked even though it has no weight, because a deploy script may be about to
-/// send it traffic. A standby group is never marked. The operator may have mistakenly named the
-/// release to roll back *to*, and that release must stay available.
-fn groups_to_roll_back(service: &Service, group: Option<&GroupName>) -> Vec<GroupName> {
-    // If no group was named, default to the groups that most recently gained weight. There is no
-    // default if that change moved traffic back to an older release.
-    let last_raise = match group {
-        Some(_) => None,
-        None => service.last_raise.as_ref().filter(|last| !last.is_return),
-    };
-    let raised = last_raise
-        .into_iter()
-        .flat_map(|last| last.change.raised_groups());
-    let can_be_marked = |name: &&GroupName| {
-        let state = service.group_state(name);
-        matches!(
-            state,
-            Some(GroupState::Active | GroupState::Dark | GroupState::TornDown)
-        )
-    };
-
-    group
-        .into_iter()
-        .chain(raised)
-        .filter(can_be_marked)
-        .cloned()
-        .collect()
-}
-
-/// Keeps the current route when the groups being rolled back have no weight.
-fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> RestoredRoute {
-    let mut warnings = Vec::new();
-    if !groups.is_empty() {
-        let text = format!(
-            "{} had no weight, so the weights are unchanged. It's now marked as rolled back and \
-             won't receive traffic without --retry",
-            format_groups(groups.iter())
-        );
-        warnings.push(Notice::from(text));
-    }
-
-    RestoredRoute {
-        route: Arc::new(current.clone()),
-        origin: service.origin(),
-        warnings,
-    }
-}
-
-/// Rejects a rollback that names no group if a dark group got a rule after the last weight
-/// increase.
-///
-/// Such a request is ambiguous. By default it would roll back the active release, but the operator
-/// may mean the dark release.
-fn check_no_newer_rule(
-    service: &Service,
-    current: &Route,
-    excluded: &[GroupName],
-) -> Result<(), Rejection> {
-    let last = service.last_raise.as_ref();
-    let has_newer_rule = |name: &&GroupName| {
-        // A rule isn't newer than the last weight increase if the group already had one at that
-        // point. This only applies if the increase hasn't been undone.
-        let had_rule_at_raise = last
-            .is_some_and(|last| last.undone_by.is_none() && last.change.after.rules.targets(name));
-        service.group_state(name) == Some(GroupState::Dark)
-            && !excluded.contains(name)
-            && !had_rule_at_raise
-    };
-    let Some(group) = current.rules.groups().find(has_newer_rule) else {
-        return Ok(());
-    };
-
-    let name = service.name();
-    let purpose = format!("To remove the rules for {group}");
-    let mut choices = vec![
-        NextStep::new(purpose, Verb::Rollback)
-            .service(name)
-            .target(group),
-    ];
-    choices.extend(rollback_choices(service, current, RollbackMode::Guarded));
-
-    let cause = RollbackBlocked::NewerRule {
-        service: name.clone(),
-        group: group.clone(),
-    };
-    Err(Rejection::RollbackBlocked { cause, choices })
-}
-
-/// Returns a notice if the group to roll back already has no weight.
-fn already_undone_notice(
-    service: &Service,
-    current: &Route,
-    group: Option<&GroupName>,
-) -> Option<Notice> {
-    let (groups, undone_by) = match group {
-        None => {
-            let last = service.last_raise.as_ref()?;
-            let undone_by = last.undone_by.as_ref()?;
-            (format_groups(last.change.raised_groups()), Some(undone_by))
-        }
-        Some(group) if current.weights.get(group) > 0 => return None,
-        Some(group) => {
-            let undone_by = change_that_emptied(service, group);
-            // There is no record of this group, so let `without_group` report it as unknown.
-            if undone_by.is_none() && service.group(group).is_none() {
-                return None;
-            }
-            (group.to_string(), undone_by)
-        }
-    };
-
-    let since = undone_by.map_or_else(String::new, |change| format!(", following {change}"));
-    let name = service.name();
-    let state = group.and_then(|group| service.group_state(group));
-
-    // If the group is already rolled back, this is a repeated command. The active groups are the
-    // good releases, so don't suggest rolling them back.
-    let mut next_steps = match state {
-        Some(GroupState::RolledBack) => Vec::new(),
-        _ => rollback_choices(service, current, RollbackMode::Guarded),
-    };
-
-    if next_steps.is_empty() {
-        next_steps.push(NextStep::new("To list earlier routes", Verb::History).service(name));
-    }
-
-    let standby_note = match state {
-        Some(GroupState::Standby) => ", and remains on standby",
-        _ => "",
-    };
-    let text = format!(
-        "nothing to change: {name} {groups} already receives no traffic{since}{standby_note}. \
-         The weights are {}",
-        format_weights(&current.weights)
-    );
-    Some(Notice { text, next_steps })
-}
-
-/// Returns the change that removed a group's traffic.
-///
-/// The candidates, in order, are the group's rollback, the change that undid its last weight
-/// increase, and the latest history entry that set its weight to 0.
-fn change_that_emptied<'a>(
-    service: &'a Service,
-    group: &GroupName,
-) -> Option<&'a Arc<RouteChange>> {
-    let rollback = service
-        .group(group)
-        .and_then(|group| group.rolled_back_by.as_ref());
-    if rollback.is_some() {
-        return rollback;
-    }
-
-    if let Some(last) = &service.last_raise
-        && last.undone_by.is_some()
-        && last.change.raised_groups().any(|name| name == group)
+    let mut choices = Vec::new();
+    if let RollbackBlocked::NotDeployed {
+        group, deployed, ..
+    } = &cause
     {
-        return last.undone_by.as_ref();
+        // If the group is one member of a split, rolling back the deploy wouldn't remove it.
+        let others = service
+            .route()
+            .and_then(|route| route.weights.without(deployed));
+        if others.is_some_and(|others| others.get(group) > 0 && others.only().is_none()) {
+            choices.push(step(format!("To move traffic off {group}"), Verb::Shift));
+        }
+
+        if let Some(weights) = service.rollback_weights() {
+            let purpose = format!("To go back to {}", format_weights(&weights));
+            choices.push(step(purpose, Verb::Rollback).target(deployed));
+            return Rejection::RollbackBlocked { cause, choices };
+        }
     }
 
-    service
-        .history()
-        .find(|change| change.emptied_groups().any(|name| name == group))
-}
-
-/// Computes a route that gives `group` no weight. `None` selects the groups that most recently
-/// gained weight.
-fn without_group(
-    service: &Service,
-    current: &Route,
-    group: Option<&GroupName>,
-    mode: RollbackMode,
-) -> Result<RestoredRoute, Rejection> {
-    let reject = |cause| Err(rollback_blocked(service, current, cause));
-    let service_name = || service.name().clone();
-
-    let (raise, excluded): (_, Vec<&GroupName>) = match (group, &service.last_raise) {
-        (Some(name), _) => {
-            let group = service
-                .group(name)
-                .ok_or_else(|| unknown_group(service, name))?;
-            (group.raise.as_deref(), vec![name])
+    // Only standby releases are known to have worked.
+    for (name, tally) in service.tally() {
+        if tally.ready > 0 && service.group_state(&name) == Some(GroupState::Standby) {
+            let purpose = format!("To send all traffic to {name}");
+            choices.push(step(purpose, Verb::Switch).target(name));
         }
-        (None, None) => return reject(RollbackBlocked::FirstRoute(service_name())),
-        (None, Some(last)) if last.is_return => {
-            return reject(RollbackBlocked::Returned {
-                service: service_name(),
-                groups: last.change.raised_groups().cloned().collect(),
-                change: last.change.to_string(),
-            });
-        }
-        (None, Some(last)) => (Some(&*last.change), last.change.raised_groups().collect()),
-    };
+    }
+    choices.truncate(CHOICES_MAX);
 
-    route_without(service, current, raise, &excluded, mode).or_else(reject)
-}
-
-// === Suggested alternatives ===
-
-/// Builds the rejection for a blocked rollback, including suggested alternatives.
-fn rollback_blocked(service: &Service, current: &Route, cause: RollbackBlocked) -> Rejection {
-    let mut choices = match cause {
-        RollbackBlocked::NewerRelease { .. } | RollbackBlocked::NoneReady { .. } => Vec::new(),
-        // The last change returned traffic to an older release, but that release could be bad too.
-        // Also suggest forced rollbacks, which send traffic to the newer release.
-        RollbackBlocked::Returned { .. } => {
-            rollback_choices(service, current, RollbackMode::Forced)
+    match &cause {
+        RollbackBlocked::NoDeploy(_) if service.last_weight_change().is_some() => {
+            choices.push(step(
+                "To restore a route from the history".into(),
+                Verb::RestoreRoute,
+            ));
         }
-        RollbackBlocked::FirstRoute(_)
-        | RollbackBlocked::FirstGroup { .. }
-        | RollbackBlocked::NewerRule { .. }
-        | RollbackBlocked::GroupsGone { .. } => {
-            rollback_choices(service, current, RollbackMode::Guarded)
+        RollbackBlocked::GroupsGone { group, .. } => {
+            let purpose = "To bring a release back, start its instances and run";
+            choices.push(step(purpose.into(), Verb::Switch));
+
+            let purpose = format!("Afterward, so that no rollback can return to {group}");
+            choices.push(step(purpose, Verb::Teardown).target(group));
         }
-    };
-    if choices.is_empty() {
-        choices = switch_choices(service, current);
+        _ => choices.push(step("To see the releases".into(), Verb::Status)),
     }
     Rejection::RollbackBlocked { cause, choices }
 }
 
-/// Suggests switching to each ready group.
+/// Returns whether any weighted group has a SUSPECT instance.
 ///
-/// Active and reverted groups are left out, since they may be the bad release.
-fn switch_choices(service: &Service, current: &Route) -> Vec<NextStep> {
-    let tallies = service.tally();
-    let is_choice = |group: &&Group| {
-        !group.retiring
-            && !group.name.is_remote()
-            && !group.was_undone
-            && group.rollback().is_none()
-            && current.weights.get(&group.name) == 0
-            && tallies
-                .get(&group.name)
-                .is_some_and(|tally| tally.ready > 0)
-    };
-
-    let switch = |group: &Group| {
-        NextStep::new(
-            format!("To send all traffic to {}", group.name),
-            Verb::Switch,
-        )
-        .service(service.name())
-        .target(&group.name)
-    };
-
-    let choices = service.groups().filter(is_choice).map(switch);
-    choices.take(CHOICES_MAX).collect()
-}
-
-/// Suggests rolling back each active group, showing the resulting weights.
-///
-/// In forced mode, this includes rollbacks that send more traffic to a newer release.
-fn rollback_choices(service: &Service, current: &Route, mode: RollbackMode) -> Vec<NextStep> {
-    let tallies = service.tally();
-    let rollback = |name: &GroupName| {
-        let raise = service.group(name)?.raise.as_deref();
-        let plan = |mode| route_without(service, current, raise, &[name], mode).ok();
-        let route = plan(mode)?.route;
-        let verb = match plan(RollbackMode::Guarded) {
-            Some(_) => Verb::Rollback,
-            None => Verb::ForceRollback,
-        };
-
-        let weights = format_weights(&route.weights);
-        let mut groups = route
-            .weights
-            .iter()
-            .filter_map(|(name, _)| service.group(name));
-        let note = if groups.any(|group| group.was_undone) {
-            ", previously rolled back"
-        } else {
-            ""
-        };
-        let purpose = format!("To roll back {name} (leaving {weights}{note})");
-
-        let step = NextStep::new(purpose, verb)
-            .service(service.name())
-            .target(name);
-        has_usable_instance(&route, &tallies).then_some(step)
-    };
-
-    let weighted = current.weights.iter().map(|(name, _)| name);
-    weighted.filter_map(rollback).take(CHOICES_MAX).collect()
-}
-
-/// Returns whether any weighted group has a READY or SUSPECT instance.
-///
-/// SUSPECT instances count because, during an outage, healthy instances often lose contact with the
-/// registry for a few seconds.
-fn has_usable_instance(route: &Route, tallies: &BTreeMap<GroupName, Tally>) -> bool {
+/// Such a group can still take a rollback because, during an outage, healthy instances often lose
+/// contact with the registry for a few seconds.
+fn has_suspect_instance(route: &Route, tallies: &BTreeMap<GroupName, Tally>) -> bool {
     route
         .weights
         .iter()
         .filter_map(|(name, _)| tallies.get(name))
-        .any(|tally| tally.ready + tally.suspect > 0)
+        .any(|tally| tally.suspect > 0)
 }
 
 /// Returns whether `route` fails over to another region once `rolled_back` is excluded.
-fn fails_over(service: &Service, route: &Route, rolled_back: &[GroupName]) -> bool {
+fn fails_over(service: &Service, route: &Route, rolled_back: Option<&GroupName>) -> bool {
     let mut tallies = service.tally();
-    tallies.retain(|name, _| !rolled_back.contains(name));
+    tallies.retain(|name, _| Some(name) != rolled_back);
     service.destination(route, &tallies).level == Level::Remote
 }
 
@@ -540,7 +347,7 @@ pub(crate) fn check_ready(
     service: &Service,
     current: &Route,
     new: &Route,
-    rolled_back: &[GroupName],
+    rolled_back: Option<&GroupName>,
 ) -> Result<(), Rejection> {
     let tallies = service.tally();
     let mut weighted = new.weights.iter().filter_map(|(name, _)| tallies.get(name));
@@ -550,15 +357,12 @@ pub(crate) fn check_ready(
     {
         return Ok(());
     }
-    Err(none_ready_rejection(service, current, new))
-}
 
-fn none_ready_rejection(service: &Service, current: &Route, new: &Route) -> Rejection {
     let cause = RollbackBlocked::NoneReady {
         service: service.name().clone(),
         groups: weighted_groups(new),
     };
-    rollback_blocked(service, current, cause)
+    Err(blocked(service, cause))
 }
 
 fn weighted_groups(route: &Route) -> Vec<GroupName> {

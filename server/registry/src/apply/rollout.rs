@@ -19,10 +19,12 @@ use std::sync::Arc;
 use crate::apply::rollback::RollbackMode;
 use crate::apply::shift::RoutePlan;
 use crate::apply::{rollback, shift};
-use crate::model::command::{Change, RollbackTarget, ServiceShift, Share, Target, Undo};
+use crate::model::command::{Change, ServiceShift, Share, Target, Undo};
+use crate::model::deploy::Analysis;
 use crate::model::event::Event;
+use crate::model::group::GroupState;
 use crate::model::history::ChangeKind;
-use crate::model::name::ServiceName;
+use crate::model::name::{GroupName, ServiceName};
 use crate::model::outcome::{Outcome, Output, RouteUpdate};
 use crate::model::policy::FallbackPolicy;
 use crate::model::rejection::{Rejection, RolloutRejection};
@@ -82,7 +84,7 @@ impl Registry {
             let planned = self.plan_roll_back(canary, RollbackMode::Guarded)?;
             if let Some(new) = planned.new {
                 let (service, current) = self.service_and_route(&canary.service, None)?;
-                rollback::check_ready(service, current, &new.route, &planned.rolled_back)?;
+                rollback::check_ready(service, current, &new.route, planned.rolled_back.as_ref())?;
             }
         }
         Ok(())
@@ -151,7 +153,6 @@ impl Registry {
         if rollout.step.is_none() {
             for canary in &mut rollout.canaries {
                 canary.control_capacity = self.control_capacity(canary);
-                self.make_newest(canary);
             }
         }
 
@@ -251,18 +252,49 @@ impl Registry {
 
         let rollout = Arc::new(rollout);
         self.rollouts.store(Arc::clone(&rollout));
+        for canary in &rollout.canaries {
+            self.record_analysis(&rollout, canary);
+        }
         rollout
     }
 
-    /// Marks the canary as the service's newest release, even if the canary originally shipped
-    /// before the controls did.
-    fn make_newest(&mut self, canary: &Canary) {
-        if let Some(service) = self.service_mut(&canary.service) {
-            let number = service.next_release_number();
-            if let Some(group) = service.groups.get_mut(&canary.group) {
-                group.release_number = number;
-            }
+    /// Copies a rollout's outcome to the deploy record, if it's the deploy's latest analysis.
+    fn record_analysis(&mut self, rollout: &Rollout, canary: &Canary) {
+        let latest = self.latest_analysis(&canary.service, &canary.group);
+        if canary.controls.is_empty() || latest.is_none_or(|latest| latest.id != rollout.id) {
+            return;
         }
+
+        let service = self.service_mut(&canary.service);
+        let deploy = service.and_then(|service| service.deploy.as_mut());
+        let Some(deploy) = deploy.filter(|deploy| deploy.release == canary.group) else {
+            return;
+        };
+
+        deploy.is_replaceable &= rollout.canaries.len() == 1;
+        deploy.analysis = match (rollout.state, rollout.finding.cause) {
+            _ if rollout.is_live() => Analysis::Live,
+            (State::RolledBack | State::TakenOver, _) => Analysis::Stopped,
+            (_, Cause::Operator | Cause::NoData) => Analysis::Skipped,
+            _ => Analysis::Passed,
+        };
+    }
+
+    /// Returns a release's latest bake or rollout.
+    ///
+    /// Those from before the latest deploy are ignored, since they may have analyzed another build
+    /// with the same name.
+    fn latest_analysis(&self, name: &ServiceName, group: &GroupName) -> Option<&Arc<Rollout>> {
+        let service = self.service(name)?;
+        let created = service.group(group)?.created;
+        let started = service.deploy().map_or(created, |deploy| deploy.started);
+
+        self.rollouts.for_service(name).find(|rollout| {
+            rollout
+                .canary(name)
+                .is_some_and(|canary| canary.group == *group)
+                && rollout.id.max(rollout.route_revision) >= started
+        })
     }
 
     /// Plans the weights that give a canary `share` basis points.
@@ -288,11 +320,7 @@ impl Registry {
             }
             _ => {
                 let share = Share::BasisPoints(BasisPoints::new(share)?);
-                Target::Canary {
-                    group,
-                    share,
-                    replace: false,
-                }
+                Target::Canary { group, share }
             }
         };
 
@@ -305,34 +333,47 @@ impl Registry {
             rules: None,
         };
 
-        // Set `retry` to skip the check that rejects rolled-back groups. The canary passed that
+        // Set `redeploy` to skip the check that rejects rolled-back groups. The canary passed that
         // check when the rollout started, and any later rollback would have ended the rollout.
         let change = Change {
-            retry: true,
+            redeploy: true,
             ..change.clone()
         };
         let mut planned = shift::plan(service, current, &request, &change)?;
 
-        // Record a step back from 100% as a rollback. A shift would look like a deploy of the
-        // controls, so a later `trimtab rollback` would target the controls instead of the canary.
         if let (Target::Weights(_), Some(new)) = (&request.target, &mut planned.new) {
-            new.kind = ChangeKind::Rollback;
+            new.kind = ChangeKind::Canary;
+        }
+        if current.weights.get(&canary.group) == 0 {
+            planned.deployed.push(canary.group.clone());
         }
         Ok(planned)
     }
 
-    fn plan_roll_back(&self, canary: &Canary, mode: RollbackMode) -> Result<RoutePlan, Rejection> {
-        let request = RollbackTarget {
-            service: canary.service.clone(),
-            undo: Undo::Group(Some(canary.group.clone())),
-            expected: None,
+    pub(super) fn plan_roll_back(
+        &self,
+        canary: &Canary,
+        mode: RollbackMode,
+    ) -> Result<RoutePlan, Rejection> {
+        let Ok((service, current)) = self.service_and_route(&canary.service, None) else {
+            return Ok(RoutePlan::default());
         };
-        match self.service_and_route(&canary.service, None) {
-            Ok((service, current)) if service.group(&canary.group).is_some() => {
-                rollback::plan(service, current, &request, mode)
+
+        match service.group_state(&canary.group) {
+            None | Some(GroupState::Retiring) => Ok(RoutePlan::default()),
+            // The canary has since been replaced, or hasn't been redeployed yet.
+            Some(GroupState::Standby) => {
+                let Canary { service, group, .. } = canary;
+                let text = format!("{service} {group} receives no traffic, and remains on standby");
+                Ok(RoutePlan {
+                    warnings: vec![text.into()],
+                    ..RoutePlan::default()
+                })
             }
-            // The group no longer exists, so there is nothing to roll back.
-            _ => Ok(RoutePlan::default()),
+            Some(_) => {
+                let undo = Undo::Group(Some(canary.group.clone()));
+                rollback::plan(service, current, &undo, mode)
+            }
         }
     }
 

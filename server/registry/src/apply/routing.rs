@@ -56,20 +56,15 @@ impl Registry {
         for service_shift in &request.shifts {
             let (service, current) =
                 self.service_and_route(&service_shift.service, service_shift.expected)?;
-            self.check_shift_in_rollout(service_shift)?;
 
-            // With `retry`, cancel the target groups' teardowns where possible.
-            let without_teardown = if change.retry {
+            // With `redeploy`, cancel the target groups' teardowns where possible.
+            let without_teardown = if change.redeploy {
                 service.without_teardown(&shift::named_groups(&service_shift.target))
             } else {
                 None
             };
             let service = without_teardown.as_ref().unwrap_or(service);
-            let plan = self.plan_requested_shift(service, current, service_shift, change)?;
-            if let Some(new) = &plan.new {
-                self.check_bake_passed(service, new, change)?;
-            }
-            plans.push(plan);
+            plans.push(self.plan_requested_shift(service, current, service_shift, change)?);
             restored_services.extend(without_teardown);
         }
 
@@ -120,13 +115,11 @@ impl Registry {
         let mut plans = Vec::with_capacity(names.len());
         for target in &request.targets {
             let (service, current) = self.service_and_route(&target.service, target.expected)?;
-            let target = self.rollback_target(target);
-            let plan = rollback::plan(
-                service,
-                current,
-                &target,
-                RollbackMode::requested_by(change),
-            )?;
+            let mode = RollbackMode::requested_by(change);
+            let plan = match self.targeted_canary(target) {
+                Some(canary) => self.plan_roll_back(canary, mode)?,
+                None => rollback::plan(service, current, &target.undo, mode)?,
+            };
             if !change.force
                 && let Some(new) = &plan.new
             {
@@ -215,24 +208,27 @@ impl Registry {
                 continue;
             };
             // If callers already follow this route, confirm it without adding a history entry.
-            if plan.rolled_back.is_empty() && service.confirm(&new.route) {
+            if plan.rolled_back.is_none() && service.confirm(&new.route) {
                 continue;
             }
+
+            service.track_deploy(&new, &plan.deployed, at.revision(), change.at);
 
             // After a snapshot restore, a service accepts reported routes while `known_route` is
             // set. `set_route` clears it, on the assumption that the operator has chosen a route. A
             // rollback that leaves the weights unchanged isn't such a choice, so put it back.
             let keeps_weights = |route: &Arc<Route>| route.weights == new.route.weights;
             let keeps_known_route =
-                !plan.rolled_back.is_empty() && service.route().is_some_and(keeps_weights);
+                plan.rolled_back.is_some() && service.route().is_some_and(keeps_weights);
             let known_route = service.known_route.take();
             let route_change = service.set_route(at.revision(), new, change);
             service.known_route = if keeps_known_route { known_route } else { None };
 
-            for group in &plan.rolled_back {
-                if let Some(group) = service.groups.get_mut(group) {
-                    group.rolled_back_by = Some(Arc::clone(&route_change));
-                }
+            if let Some(group) = plan
+                .rolled_back
+                .and_then(|name| service.groups.get_mut(&name))
+            {
+                group.rolled_back_by = Some(Arc::clone(&route_change));
             }
             // An empty group is kept while a rule targets it. Delete such groups if this change
             // removed their rules.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use crate::guards::capacity::CapacityGuard;
 use crate::model::command::{Change, ServiceShift, Share, Target};
-use crate::model::group::Tally;
+use crate::model::group::{GroupState, Tally};
 use crate::model::history::ChangeKind;
 use crate::model::name::GroupName;
 use crate::model::notice::Notice;
-use crate::model::rejection::{Missing, Rejection, percent};
+use crate::model::rejection::{DeployRejection, Missing, Rejection, percent};
 use crate::model::route::{BasisPoints, Route, Weights, capped_proportional_share};
 use crate::model::rule::Rule;
 use crate::model::service::{NewRoute, Service};
@@ -22,8 +22,10 @@ const GROUPS_LISTED_MAX: usize = 10;
 pub(crate) struct RoutePlan {
     /// The route to set, or to confirm if it's already current. `None` if there is nothing to do.
     pub(crate) new: Option<NewRoute>,
-    /// The groups to mark as rolled back.
-    pub(crate) rolled_back: Vec<GroupName>,
+    /// The releases that start a deploy.
+    pub(crate) deployed: Vec<GroupName>,
+    /// The group to mark as rolled back.
+    pub(crate) rolled_back: Option<GroupName>,
     pub(crate) warnings: Vec<Notice>,
 }
 
@@ -34,7 +36,7 @@ pub(crate) fn plan(
     request: &ServiceShift,
     change: &Change,
 ) -> Result<RoutePlan, Rejection> {
-    check_groups(service, &request.target, change.retry)?;
+    check_groups(service, &request.target, change.redeploy)?;
 
     let (weights, kind) = resolve(service, current, &request.target, &service.tally())?;
     let warnings_from_rounding = rounding_warnings(current, &weights, &request.target);
@@ -69,7 +71,7 @@ pub(super) fn plan_weights(
     let mut warnings = Vec::new();
     for rule in route.rules.except(&current.rules) {
         warnings.extend(check_rule(service, rule, &tallies, change)?);
-        warnings.extend(suspended_rollback_warning(service, &rule.group));
+        warnings.extend(rolled_back_warning(service, &rule.group));
     }
 
     let is_same = route.is_equivalent(current);
@@ -89,7 +91,8 @@ pub(super) fn plan_weights(
     };
     Ok(RoutePlan {
         new: sets_route.then_some(new),
-        rolled_back: Vec::new(),
+        deployed: Vec::new(),
+        rolled_back: None,
         warnings: warnings.into_iter().map(Notice::from).collect(),
     })
 }
@@ -108,11 +111,18 @@ pub(crate) fn unknown_group(service: &Service, group: &GroupName) -> Rejection {
 pub(crate) fn check_groups(
     service: &Service,
     target: &Target,
-    retry: bool,
+    redeploy: bool,
 ) -> Result<(), Rejection> {
-    named_groups(target)
-        .into_iter()
-        .try_for_each(|name| check_group(service, name, retry))
+    for name in named_groups(target) {
+        check_group(service, name, redeploy)?;
+
+        if !redeploy && service.group_state(name) == Some(GroupState::Withdrawn) {
+            let service = service.name().clone();
+            let group = name.clone();
+            return Err(DeployRejection::Withdrawn { service, group }.into());
+        }
+    }
+    Ok(())
 }
 
 /// Returns the groups that `target` explicitly gives weight to.
@@ -124,23 +134,23 @@ pub(crate) fn named_groups(target: &Target) -> Vec<&GroupName> {
     }
 }
 
-/// Checks that a group exists and isn't remote, retiring or (unless `retry` is set) rolled back.
-fn check_group(service: &Service, name: &GroupName, retry: bool) -> Result<(), Rejection> {
-    match service.group(name) {
-        None => Err(unknown_group(service, name)),
-        Some(_) if name.is_remote() => Err(Rejection::GroupRemote(name.clone())),
-        Some(group) if group.retiring => Err(Rejection::GroupRetiring {
+/// Checks that a group exists and isn't remote, retiring or (unless `redeploy` is set) rolled back.
+fn check_group(service: &Service, name: &GroupName, redeploy: bool) -> Result<(), Rejection> {
+    let group = service
+        .group(name)
+        .ok_or_else(|| unknown_group(service, name))?;
+    match &group.rolled_back_by {
+        _ if name.is_remote() => Err(Rejection::GroupRemote(name.clone())),
+        Some(rollback) if !redeploy => Err(Rejection::RolledBack {
+            service: service.name().clone(),
+            group: name.clone(),
+            by: rollback.to_string(),
+        }),
+        _ if group.retiring => Err(Rejection::GroupRetiring {
             service: service.name().clone(),
             group: name.clone(),
         }),
-        Some(group) => match group.rollback() {
-            Some(rollback) if !retry => Err(Rejection::RolledBack {
-                service: service.name().clone(),
-                group: name.clone(),
-                by: rollback.to_string(),
-            }),
-            _ => Ok(()),
-        },
+        _ => Ok(()),
     }
 }
 
@@ -153,7 +163,7 @@ fn check_rule(
     change: &Change,
 ) -> Result<Option<String>, Rejection> {
     let group = &rule.group;
-    check_group(service, group, change.retry)?;
+    check_group(service, group, change.redeploy)?;
     if tallies.get(group).is_some_and(|tally| tally.ready > 0) {
         return Ok(None);
     }
@@ -173,9 +183,8 @@ fn check_rule(
 
 /// Warns if a new rule targets a rolled-back group.
 ///
-/// While the rule exists, the group's rollback is suspended, so the group can also receive fallback
-/// traffic.
-fn suspended_rollback_warning(service: &Service, group: &GroupName) -> Option<String> {
+/// While the rule exists, callers treat the group as withdrawn, so it can receive fallback traffic.
+fn rolled_back_warning(service: &Service, group: &GroupName) -> Option<String> {
     service.group(group)?.rolled_back_by.as_ref()?;
     Some(format!(
         "group {group} was rolled back, but can receive fallback traffic while a rule targets it"
@@ -193,7 +202,7 @@ pub(super) fn resolve(
         Target::Weights(weights) => Ok((weights.clone(), ChangeKind::Shift)),
         Target::SwitchTo(group) => Ok((Weights::single(group.clone()), ChangeKind::Switch)),
         Target::Keep => Ok((current.weights.clone(), ChangeKind::Policy)),
-        Target::Canary { group, share, .. } => {
+        Target::Canary { group, share } => {
             let no_other_group = || Rejection::NoOtherGroup {
                 service: service.name().clone(),
                 group: group.clone(),

@@ -47,12 +47,10 @@ impl Registry {
         at: Position,
         request: &Teardown,
     ) -> Result<Output, Rejection> {
-        let operation = if request.predecessors {
-            Operation::TeardownPredecessors(request.group.clone())
-        } else {
-            Operation::Teardown(request.group.clone())
-        };
-        let operations = [(&request.service, operation)];
+        let operations = [(
+            &request.service,
+            Operation::Teardown(request.target.clone()),
+        )];
         let replay =
             |registry: &Self, earlier: &RequestRecord| registry.replay_teardown(request, earlier);
 
@@ -72,7 +70,7 @@ impl Registry {
         let Selection {
             groups,
             mut warnings,
-        } = select(service, request);
+        } = select(service, &request.target, self.live_canary(service.name()));
         warnings.extend(service.superseded_warning(earlier));
 
         let mut instances = 0;
@@ -101,7 +99,7 @@ impl Registry {
         let Selection {
             groups,
             mut warnings,
-        } = select(service, request);
+        } = select(service, &request.target, self.live_canary(service.name()));
         for name in &groups {
             let rules = service
                 .route()

@@ -7,8 +7,9 @@ use crate::model::command::{
     AdjustInstance, Adjustment, AllowSource, Change, Command, ConfirmNotification, Deregister,
     ExpireLeases, Expiry, Forget, KnownRoute, MoveRollout, Register, RegisterBatch, RemoveSource,
     Revoke, Rollback, RollbackTarget, ServiceShift, SetStatus, Share, Shift, StartRollout,
-    SyncInstances, Target, Teardown, Undo, UpdateRollout,
+    SyncInstances, Target, Teardown, TeardownTarget, Undo, UpdateRollout,
 };
+use crate::model::deploy::KnownDeploy;
 use crate::model::instance::{BatchInstance, Capacity, DeclaredStatus, InstanceSpec, LeaseKey};
 use crate::model::route::{BasisPoints, Weights};
 use crate::model::rule::{Rule, Rules};
@@ -55,8 +56,14 @@ message!(KnownRoute {
     7 rules: Vec<Wire<Rule>> = [message, repeated],
     8 bucket_order: Vec<String> = [string, repeated],
     9 rolled_back: Vec<String> = [string, repeated],
-    10 release_order: Vec<String> = [string, repeated],
+    10 withdrawn: Vec<String> = [string, repeated],
     11 baseline: Option<u64> = [uint64, optional],
+    12 deploy: Option<Wire<KnownDeploy>> = [message, optional],
+});
+
+message!(KnownDeploy {
+    1 release: String = [string],
+    2 previous: Option<Wire<Weights>> = [message, optional],
 });
 
 message!(InstanceSpec {
@@ -137,7 +144,7 @@ message!(Change {
     4 request_id: String = [string],
     5 force: bool = [bool],
     6 started: Option<u64> = [uint64, optional],
-    7 retry: bool = [bool],
+    7 redeploy: bool = [bool],
 });
 
 message!(Shift {
@@ -168,17 +175,21 @@ message!(RollbackTarget {
 oneof!(Undo {
     1 Group: String = [string],
     2 Since: u64 = [uint64],
-    ;
-    3 LastChange,
 });
 
 message!(Teardown {
     1 service: String = [string],
-    2 group: String = [string],
+    2 target: Option<Wire<TeardownTarget>> = [message, optional],
     3 end_streams_after: u64 = [uint64],
     4 expected: Option<u64> = [uint64, optional],
     5 change: Option<Wire<Change>> = [message, optional],
-    6 predecessors: bool = [bool],
+});
+
+oneof!(TeardownTarget {
+    1 Group: String = [string],
+    2 ReplacedBy: String = [string],
+    ;
+    3 Old,
 });
 
 message!(Forget {
@@ -214,8 +225,6 @@ pub(crate) struct TargetFields {
     canary_share: u32,
     #[prost(bool, tag = 5)]
     keep: bool,
-    #[prost(bool, tag = 6)]
-    replace_canary: bool,
 }
 
 impl Message for Target {
@@ -228,12 +237,7 @@ impl Field<TargetFields> for Target {
         match self {
             Self::Weights(weights) => wire.weights = weights.to_wire(),
             Self::SwitchTo(group) => wire.switch_to = Some(group.to_wire()),
-            Self::Canary {
-                group,
-                share,
-                replace,
-            } => {
-                wire.replace_canary = *replace;
+            Self::Canary { group, share } => {
                 wire.canary = Some(group.to_wire());
                 if let Share::BasisPoints(share) = share {
                     wire.canary_share = share.to_wire();
@@ -257,11 +261,7 @@ impl Field<TargetFields> for Target {
                 share => Share::BasisPoints(BasisPoints::new(share)?),
             };
             let group = Field::from_wire(group)?;
-            return Ok(Self::Canary {
-                group,
-                share,
-                replace: wire.replace_canary,
-            });
+            return Ok(Self::Canary { group, share });
         }
         if wire.keep {
             Ok(Self::Keep)

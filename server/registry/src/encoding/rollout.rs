@@ -15,7 +15,7 @@ use crate::model::text::Author;
 message!(StartRollout {
     1 canaries: Vec<Wire<NewCanary>> = [message, repeated],
     2 plan: Option<Wire<Plan>> = [message, optional],
-    3 replace: bool = [bool],
+    3 restart: bool = [bool],
     4 change: Option<Wire<Change>> = [message, optional],
 });
 
@@ -198,4 +198,5 @@ enumeration!(Cause {
     9 ControlWorse,
     10 ServiceWorse,
     11 CanarySuspected,
+    12 NoData,
 });

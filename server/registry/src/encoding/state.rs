@@ -12,9 +12,10 @@ use super::{
 use crate::encoding::snapshot::Snapshot;
 use crate::encoding::stored_service::{StoredInstance, StoredService};
 use crate::model::cluster_changes::{ClusterChange, ClusterRequest, ClusterState, Subject};
-use crate::model::command::{Adjustment, Target, Undo};
+use crate::model::command::{Adjustment, Target, TeardownTarget, Undo};
+use crate::model::deploy::{Analysis, Deploy};
 use crate::model::drain::Drain;
-use crate::model::group::Group;
+use crate::model::group::{Group, Standing};
 use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::instance::shared_attributes::SharedAttributes;
 use crate::model::instance::{Capacity, Metadata, NotReady, Ttl};
@@ -29,7 +30,6 @@ use crate::model::rollout::Rollout;
 use crate::model::route::{BasisPoints, Route, Weights};
 use crate::model::rule::{Rule, Rules};
 use crate::model::service::Service;
-use crate::model::service::rollback_point::LastRaise;
 use crate::model::source::{AllowedNamespaces, Namespace, Origin, SourceName, Workload};
 use crate::model::state::outcome_hash::OutcomeHash;
 use crate::model::text::{Actor, Author, Identity, Reason, RequestId};
@@ -106,7 +106,7 @@ message!(StoredService {
     8 attributes: Vec<Wire<SharedAttributes>> = [message, repeated],
     9 instances: Vec<Wire<StoredInstance>> = [message, repeated],
     10 history: Vec<Wire<RouteChange>> = [message, repeated],
-    11 last_raise: Option<Wire<LastRaise>> = [message, optional],
+    11 deploy: Option<Wire<Deploy>> = [message, optional],
     12 other_changes: Vec<Wire<RouteChange>> = [message, repeated],
     13 drains: BTreeMap<String, Wire<Drain>> = [btree_map = "string, message"],
     14 requests: Vec<Wire<RequestRecord>> = [message, repeated],
@@ -155,20 +155,18 @@ message!(NotReady {
 message!(Group {
     1 name: String = [string],
     2 created: u64 = [uint64],
-    3 had_weight: bool = [bool],
-    4 was_undone: bool = [bool],
-    5 raise: Option<Wire<RouteChange>> = [message, optional],
-    6 retiring: bool = [bool],
-    7 end_streams_after: u64 = [uint64],
-    8 instances: u32 = [uint32],
-    9 left_at: u64 = [uint64],
-    10 was_replaced: bool = [bool],
-    11 were_others_changed: bool = [bool],
-    12 rolled_back_by: Option<Wire<RouteChange>> = [message, optional],
-    13 release_number: u64 = [uint64],
-    14 suspended_rollback: Option<Wire<RouteChange>> = [message, optional],
-    15 capacity_before_raise: u64 = [uint64],
-    16 idle_since: u64 = [uint64],
+    3 standing: u32 = [uint32],
+    4 rolled_back_by: Option<Wire<RouteChange>> = [message, optional],
+    5 retiring: bool = [bool],
+    6 end_streams_after: u64 = [uint64],
+    7 instances: u32 = [uint32],
+    8 left_at: u64 = [uint64],
+});
+
+enumeration!(Standing {
+    0 New,
+    1 Served,
+    2 Withdrawn,
 });
 
 message!(Route {
@@ -217,14 +215,26 @@ message!(RouteChange {
     8 subject: Option<String> = [string, optional],
     9 before: Option<Wire<Route>> = [message, optional],
     10 after: Option<Wire<Route>> = [message, optional],
-    11 before_origin: Option<u64> = [uint64, optional],
-    12 restored: Option<u64> = [uint64, optional],
+    11 restored: Option<u64> = [uint64, optional],
 });
 
-message!(LastRaise {
-    1 change: Option<Wire<RouteChange>> = [message, optional],
-    2 is_return: bool = [bool],
-    3 undone_by: Option<Wire<RouteChange>> = [message, optional],
+message!(Deploy {
+    1 release: String = [string],
+    2 previous: Option<Wire<Weights>> = [message, optional],
+    3 bucket_order: Vec<String> = [string, repeated],
+    4 capacity_before: u64 = [uint64],
+    5 started: u64 = [uint64],
+    6 started_at: u64 = [uint64],
+    7 is_replaceable: bool = [bool],
+    8 analysis: u32 = [uint32],
+});
+
+enumeration!(Analysis {
+    0 NotStarted,
+    1 Live,
+    2 Passed,
+    3 Skipped,
+    4 Stopped,
 });
 
 message!(Drain {
@@ -270,30 +280,27 @@ enumeration!(Verb {
     1 ListServices,
     2 ListInstances,
     3 History,
-    4 Canary,
-    5 Shift,
-    6 Switch,
-    7 RetrySwitch,
-    8 Rollback,
-    9 ForceRollback,
-    10 Teardown,
-    11 ForgetUnused,
-    12 Drain,
-    13 Undrain,
-    14 ListRollouts,
-    15 RolloutStatus,
-    16 StartRollout,
-    17 RetryRollout,
-    18 AwaitRollout,
-    19 Promote,
-    20 PromoteAll,
-    21 Abort,
-    22 ListSources,
-    23 AllowSource,
-    24 DenySource,
-    25 RestoreIdentity,
-    26 ClusterStatus,
-    27 Bake,
+    4 Shift,
+    5 Switch,
+    6 Redeploy,
+    7 Rollback,
+    8 RestoreRoute,
+    9 Teardown,
+    10 ForgetUnused,
+    11 Drain,
+    12 Undrain,
+    13 ListRollouts,
+    14 RolloutStatus,
+    15 StartRollout,
+    16 Bake,
+    17 Promote,
+    18 PromoteAll,
+    19 Abort,
+    20 ListSources,
+    21 AllowSource,
+    22 DenySource,
+    23 RestoreIdentity,
+    24 ClusterStatus,
 });
 
 enumeration!(RejectionKind {
@@ -431,8 +438,8 @@ pub(crate) struct OperationFields {
     policy: Option<Wire<RoutePolicy>>,
     #[prost(message, optional, tag = 3)]
     undo: Option<Wire<Undo>>,
-    #[prost(string, optional, tag = 4)]
-    teardown: Option<String>,
+    #[prost(message, optional, tag = 4)]
+    teardown: Option<Wire<TeardownTarget>>,
     #[prost(message, optional, tag = 5)]
     adjustment: Option<Wire<Adjustment>>,
     #[prost(string, tag = 6)]
@@ -443,8 +450,6 @@ pub(crate) struct OperationFields {
     update_rollout: Option<u32>,
     #[prost(message, optional, tag = 9)]
     rules: Option<Wire<Rules>>,
-    #[prost(string, optional, tag = 10)]
-    teardown_predecessors: Option<String>,
 }
 
 impl Message for Operation {
@@ -461,8 +466,7 @@ impl Field<OperationFields> for Operation {
                 wire.policy = policy.to_wire();
             }
             Self::Rollback(undo) => wire.undo = undo.to_wire(),
-            Self::Teardown(group) => wire.teardown = Some(group.to_wire()),
-            Self::TeardownPredecessors(group) => wire.teardown_predecessors = Some(group.to_wire()),
+            Self::Teardown(target) => wire.teardown = target.to_wire(),
             Self::StartRollout(group) => wire.start_rollout = Some(group.to_wire()),
             Self::UpdateRollout(action) => wire.update_rollout = Some(action.to_wire()),
             Self::Adjust(instance, adjustment) => {
@@ -482,11 +486,8 @@ impl Field<OperationFields> for Operation {
         if let Some(undo) = wire.undo {
             return Ok(Self::Rollback(Field::from_wire(undo)?));
         }
-        if let Some(group) = wire.teardown {
-            return Ok(Self::Teardown(Field::from_wire(group)?));
-        }
-        if let Some(group) = wire.teardown_predecessors {
-            return Ok(Self::TeardownPredecessors(Field::from_wire(group)?));
+        if let Some(target) = wire.teardown {
+            return Ok(Self::Teardown(Field::from_wire(target)?));
         }
         if let Some(group) = wire.start_rollout {
             return Ok(Self::StartRollout(Field::from_wire(group)?));

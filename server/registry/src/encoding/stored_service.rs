@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use crate::model::command::KnownRoute;
+use crate::model::deploy::Deploy;
 use crate::model::drain::Drain;
 use crate::model::group::Group;
 use crate::model::history::RouteChange;
@@ -16,7 +17,6 @@ use crate::model::request_record::RequestRecord;
 use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::service::Service;
-use crate::model::service::rollback_point::LastRaise;
 
 /// The snapshot representation of a [`Service`].
 pub(crate) struct StoredService {
@@ -34,7 +34,7 @@ pub(crate) struct StoredService {
     pub(crate) attributes: Vec<Arc<SharedAttributes>>,
     pub(crate) instances: Vec<StoredInstance>,
     pub(crate) history: VecDeque<Arc<RouteChange>>,
-    pub(crate) last_raise: Option<LastRaise>,
+    pub(crate) deploy: Option<Deploy>,
     pub(crate) other_changes: VecDeque<Arc<RouteChange>>,
     pub(crate) drains: BTreeMap<InstanceId, Drain>,
     pub(crate) requests: VecDeque<Arc<RequestRecord>>,
@@ -89,7 +89,7 @@ impl From<&Service> for StoredService {
             removed_rollbacks: service.removed_rollbacks.clone(),
             torn_down: service.torn_down.clone(),
             history: service.history.clone(),
-            last_raise: service.last_raise.clone(),
+            deploy: service.deploy.clone(),
             other_changes: service.other_changes.clone(),
             drains: service.drains.clone(),
             requests: service.requests.clone(),
@@ -218,7 +218,7 @@ impl TryFrom<StoredService> for Service {
         service.removed_rollbacks = stored.removed_rollbacks;
         service.torn_down = stored.torn_down;
         service.history = stored.history;
-        service.last_raise = stored.last_raise;
+        service.deploy = stored.deploy;
         service.other_changes = stored.other_changes;
         service.drains = stored.drains;
         service.requests = stored.requests;
@@ -252,7 +252,7 @@ fn check_groups(service: &Service) -> Result<(), Inconsistency> {
 
     for name in service.route.iter().flat_map(|route| route.rules.groups()) {
         let group = service.groups.get(name);
-        if group.is_none_or(|group| group.retiring || group.rolled_back_by.is_some()) {
+        if group.is_none_or(|group| group.retiring) {
             return Err(Inconsistency::UnusableRuleGroup { name: name.clone() });
         }
     }
@@ -304,18 +304,12 @@ fn referenced_changes(service: &Service) -> impl Iterator<Item = &Arc<RouteChang
     let in_groups = service
         .groups
         .values()
-        .flat_map(|group| group.raise.iter().chain(group.rollback()));
-    let in_last_raise = service
-        .last_raise
-        .iter()
-        .flat_map(|last| last.undone_by.iter().chain([&last.change]));
-
+        .flat_map(|group| &group.rolled_back_by);
     service
         .history
         .iter()
         .chain(in_groups)
         .chain(service.removed_rollbacks.values())
-        .chain(in_last_raise)
 }
 
 /// Returns the current route and every route that a rollback could restore.
@@ -338,6 +332,7 @@ pub(crate) fn newest_revision(service: &Service) -> Revision {
         .chain(service.other_changes.iter().map(|change| change.revision))
         .chain(service.requests.iter().map(|request| request.revision))
         .chain([service.revision, service.route_revision])
+        .chain(service.deploy.iter().map(|deploy| deploy.started))
         .chain([service.requests_since])
         .chain([service.address_reuse])
         .max()

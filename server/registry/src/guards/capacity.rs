@@ -7,7 +7,7 @@ use crate::model::group::Tally;
 use crate::model::instance::DeclaredStatus;
 use crate::model::name::GroupName;
 use crate::model::rejection::{Rejection, Requirement, TooFewReady};
-use crate::model::route::{Route, WHOLE};
+use crate::model::route::{Route, WHOLE, Weights};
 use crate::model::service::Service;
 
 /// Checks that a group has enough ready capacity before it gets more weight.
@@ -91,6 +91,14 @@ impl<'a> CapacityGuard<'a> {
         Ok(warnings)
     }
 
+    /// Returns a group that would gain weight with less than 75% of the capacity it needs.
+    pub(crate) fn severe_shortage(&self, new: &Weights) -> Option<TooFewReady> {
+        new.iter()
+            .filter(|(group, weight)| *weight > self.service.weight(group))
+            .filter_map(|(group, weight)| self.shortage(group, weight, MinReady::Proportional))
+            .find(|shortage| !shortage.is_within_tolerance())
+    }
+
     /// Returns the shortage if `group` lacks the ready instances or capacity for `weight`.
     pub(crate) fn shortage(
         &self,
@@ -125,7 +133,17 @@ impl<'a> CapacityGuard<'a> {
         tally: Tally,
         needed: Requirement,
     ) -> TooFewReady {
+        let others = self
+            .tallies
+            .iter()
+            .filter(|(name, _)| *name != group && self.service.weight(name) > 0);
+        let other_capacity = others.map(|(_, other)| other.ready_capacity).sum();
+        let has_service_shrunk = matches!(needed, Requirement::Capacity { .. })
+            && tally.starting == 0
+            && tally.ready_capacity >= other_capacity;
+
         TooFewReady {
+            has_service_shrunk,
             service: self.service.name().clone(),
             group: group.clone(),
             weight,
@@ -196,14 +214,17 @@ impl Service {
 
 /// Returns what `request` requires of a group that gains weight.
 fn requested_min_ready(request: &ServiceShift, group: &GroupName) -> MinReady {
-    let has_even_share = matches!(
-        &request.target,
-        Target::Canary { group: canary, share: Share::Even, .. } if canary == group
-    );
-    match request.min_ready {
-        Some(count) => MinReady::Instances(count),
+    match (&request.target, request.min_ready) {
+        // The other groups can gain weight from a replaced canary, which `min_ready` doesn't cover.
+        (Target::Canary { group: canary, .. }, _) if canary != group => MinReady::Proportional,
+        (_, Some(count)) => MinReady::Instances(count),
         // An even share is derived from the group's capacity, so one ready instance is enough.
-        None if has_even_share => MinReady::Instances(1),
-        None => MinReady::Proportional,
+        (
+            Target::Canary {
+                share: Share::Even, ..
+            },
+            None,
+        ) => MinReady::Instances(1),
+        (_, None) => MinReady::Proportional,
     }
 }

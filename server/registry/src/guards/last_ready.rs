@@ -49,10 +49,10 @@ impl Service {
         }
         let after = self.destination(route, &tallies).level;
 
-        // Retiring groups don't count, because their instances are about to stop.
+        // Retiring groups are about to stop and withdrawn ones may be faulty, so neither counts.
         let loses_last = match before {
             Level::Weighted | Level::Standby | Level::Dark => after >= Level::Retiring,
-            Level::Remote => after == Level::Nothing,
+            Level::Withdrawn | Level::Remote => after == Level::Nothing,
             Level::Retiring | Level::Nothing => false,
         };
         if loses_last {

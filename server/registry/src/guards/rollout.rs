@@ -19,7 +19,7 @@ impl Registry {
     /// Rejects manual weight changes during a rollout.
     ///
     /// Switching away from the canary is allowed as an escape hatch. Bakes are handled by
-    /// [`Self::check_bake_passed`] instead.
+    /// [`Service::check_verdict`] instead.
     pub(crate) fn check_shift_in_rollout(
         &self,
         request: &ServiceShift,
@@ -36,9 +36,7 @@ impl Registry {
         }
     }
 
-    /// Rejects a rollback that would send more traffic to the canary.
-    ///
-    /// This catches operators who name the release to roll back *to* by mistake.
+    /// Rejects restoring an earlier route that would send more traffic to the canary.
     pub(crate) fn check_rollback_in_rollout(
         &self,
         service: &Service,
@@ -111,19 +109,6 @@ impl Registry {
 }
 
 impl Service {
-    /// Rejects analyzing `group` while it shares traffic with a newer release. A step back would
-    /// move traffic to that newer release, which was never analyzed.
-    pub(crate) fn check_no_newer_control(&self, group: &GroupName) -> Result<(), RolloutRejection> {
-        match self.newer_active_release(group) {
-            Some(newer) if self.weight(group) > 0 => Err(RolloutRejection::NewerControl {
-                service: self.name().clone(),
-                group: group.clone(),
-                newer: newer.clone(),
-            }),
-            _ => Ok(()),
-        }
-    }
-
     /// Checks that the controls could absorb a rollback.
     ///
     /// # Errors
@@ -194,13 +179,6 @@ impl Service {
             "It needs {missing}. Load-based autoscalers won't add any, so keep both releases at \
              a fixed size during a rollout"
         )
-    }
-
-    /// Returns the total ready capacity of `groups`.
-    pub fn capacity_of(&self, groups: &[GroupName]) -> u64 {
-        let tallies = self.tally();
-        let tallies = groups.iter().filter_map(|group| tallies.get(group));
-        tallies.map(|tally| tally.ready_capacity).sum()
     }
 
     /// Checks that a canary can take `share` basis points at the controls' per-instance load.

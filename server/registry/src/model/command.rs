@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use prost::bytes::Bytes;
 
+use crate::model::deploy::KnownDeploy;
 use crate::model::instance::{
     BatchInstance, Capacity, DeclaredStatus, InstanceSpec, LeaseKey, Ttl,
 };
@@ -145,8 +146,10 @@ pub struct KnownRoute {
     pub bucket_order: Vec<GroupName>,
     /// The groups that were rolled back.
     pub rolled_back: Vec<GroupName>,
-    /// See [`crate::model::view::ServiceView::release_order`].
-    pub release_order: Vec<GroupName>,
+    /// The groups that were withdrawn.
+    pub withdrawn: Vec<GroupName>,
+    /// The latest deploy.
+    pub deploy: Option<KnownDeploy>,
     /// See [`crate::model::view::ServiceView::baseline`].
     pub baseline: Option<u64>,
 }
@@ -265,8 +268,8 @@ pub struct Change {
     pub request_id: RequestId,
     /// Whether to bypass overridable guards.
     pub force: bool,
-    /// Whether a shift may route traffic to a rolled-back group. Not implied by `force`.
-    pub retry: bool,
+    /// Whether to deploy a standby, withdrawn or rolled-back group again. Not implied by `force`.
+    pub redeploy: bool,
     /// The registry's revision before the client's first attempt. The change is rejected if a
     /// conflicting request for the same route or instance has been applied since then. `None` skips
     /// the check.
@@ -314,8 +317,6 @@ pub enum Target {
         group: GroupName,
         /// The canary's share of traffic.
         share: Share,
-        /// Whether to roll back another canary, instead of rejecting the request.
-        replace: bool,
     },
     /// Keep the weights, and change only the policy or rules.
     Keep,
@@ -353,16 +354,11 @@ pub struct RollbackTarget {
 /// What a rollback undoes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Undo {
-    /// Undo every change that gave a group traffic. `None` selects the group most recently raised
-    /// from 0% by a canary, shift or switch.
+    /// Roll back this group or, if `None`, the latest deploy.
     ///
-    /// This restores the weights from before the group had traffic, but preserves later changes to
-    /// other groups. The group is marked as rolled back and loses its rules. The policy and all
-    /// other rules are unaffected.
+    /// The group loses its weight and rules, and is marked as rolled back. The policy and all other
+    /// rules are unaffected.
     Group(Option<GroupName>),
-    /// Undo the latest route change, even one that only affected the policy or rules. Repeating
-    /// this walks further back through the history.
-    LastChange,
     /// Restore the route as of this revision.
     Since(Revision),
 }
@@ -372,10 +368,8 @@ pub enum Undo {
 pub struct Teardown {
     /// The service name.
     pub service: ServiceName,
-    /// The group name.
-    pub group: GroupName,
-    /// Whether to tear down the releases that `group` replaced, instead of `group` itself.
-    pub predecessors: bool,
+    /// The groups to tear down.
+    pub target: TeardownTarget,
     /// Grace period for in-flight requests, truncated to milliseconds.
     pub end_streams_after: Duration,
     /// If set, the change is rejected unless the route is at this revision.
@@ -383,6 +377,17 @@ pub struct Teardown {
     /// Request metadata. With `force`, a service's only group can be torn down while it still has
     /// weight, which removes the service.
     pub change: Change,
+}
+
+/// The groups that a teardown removes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TeardownTarget {
+    /// One group.
+    Group(GroupName),
+    /// The standby and rolled-back groups, except those that a rollback would send traffic to.
+    Old,
+    /// All standby and rolled-back groups, provided that this release receives all traffic.
+    ReplacedBy(GroupName),
 }
 
 /// Atomically deletes services that have no instances, including their routes and history.
@@ -441,8 +446,9 @@ pub struct StartRollout {
     pub canaries: Vec<NewCanary>,
     /// The rollout's steps and analysis settings.
     pub plan: Plan,
-    /// Whether to roll back other live rollouts of these services.
-    pub replace: bool,
+    /// Whether to start again with this plan, instead of joining the canaries' live rollout or
+    /// bake.
+    pub restart: bool,
     /// Request metadata, such as the author and reason.
     pub change: Change,
 }

@@ -17,6 +17,8 @@ pub enum Level {
     Dark,
     /// Groups being torn down.
     Retiring,
+    /// Groups that an operator moved traffic away from.
+    Withdrawn,
     /// Groups imported from another region.
     Remote,
     /// No instance is available.
@@ -44,6 +46,7 @@ impl Level {
             GroupState::Standby | GroupState::Active => Self::Standby,
             GroupState::Dark => Self::Dark,
             GroupState::Retiring => Self::Retiring,
+            GroupState::Withdrawn => Self::Withdrawn,
             GroupState::Remote => Self::Remote,
             GroupState::RolledBack | GroupState::TornDown => Self::Nothing,
         }

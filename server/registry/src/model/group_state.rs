@@ -5,13 +5,15 @@ use std::fmt;
 /// The state of a group, derived from its weight and its history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum GroupState {
-    /// Never had traffic, or the change that gave it traffic was undone.
+    /// Never had weight.
     Dark,
     /// Currently has weight.
     Active,
-    /// Previously served traffic, and is available as a rollback target.
+    /// Lost its traffic to a deployed release, and can take it back.
     Standby,
-    /// Was rolled back. Receives no traffic, even as a fallback, until an operator retries it.
+    /// Lost its traffic in some other way, such as an emergency switch. The last local fallback.
+    Withdrawn,
+    /// Was rolled back. Receives no traffic, even as a fallback, until an operator redeploys it.
     RolledBack,
     /// Being torn down.
     Retiring,
@@ -29,6 +31,7 @@ impl fmt::Display for GroupState {
             GroupState::Dark => "DARK",
             GroupState::Active => "ACTIVE",
             GroupState::Standby => "STANDBY",
+            GroupState::Withdrawn => "WITHDRAWN",
             GroupState::RolledBack => "ROLLED_BACK",
             GroupState::Retiring => "RETIRING",
             GroupState::Remote => "REMOTE",

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::model::name::{GroupName, ServiceName};
+use crate::model::name::ServiceName;
 use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::text::{Author, Reason, RequestId};
@@ -73,41 +73,15 @@ pub struct RouteChange {
     pub before: Option<Arc<Route>>,
     /// The route after the change.
     pub after: Arc<Route>,
-    /// The revision that originally created `before`, ignoring rollbacks that merely restored it.
-    pub before_origin: Option<Revision>,
-    /// For a rollback, the revision that originally created the restored route. A group rollback
-    /// only restores the weights, so the policy and rules may differ from that revision's.
+    /// For a rollback to a revision, that revision.
     pub restored: Option<Revision>,
 }
 
 impl RouteChange {
-    /// Returns the revision that originally created `after`.
-    ///
-    /// This is the change's own revision unless it restored an earlier route.
-    pub fn origin(&self) -> Revision {
-        self.restored.unwrap_or(self.revision)
-    }
-
     /// Returns whether the weights changed. Always `false` for a service's first route.
     pub(crate) fn changes_weights(&self) -> bool {
         let before = self.before.as_ref();
         before.is_some_and(|before| before.weights != self.after.weights)
-    }
-
-    /// Returns the groups whose weight rose from 0. Empty for a service's first route.
-    pub(crate) fn raised_groups(&self) -> impl Iterator<Item = &GroupName> {
-        self.before
-            .as_deref()
-            .into_iter()
-            .flat_map(move |before| self.after.weighted_groups_not_in(before))
-    }
-
-    /// Returns the groups whose weight dropped to 0.
-    pub(crate) fn emptied_groups(&self) -> impl Iterator<Item = &GroupName> {
-        self.before
-            .as_deref()
-            .into_iter()
-            .flat_map(move |before| before.weighted_groups_not_in(&self.after))
     }
 }
 

@@ -37,8 +37,6 @@ pub enum Verb {
     ListInstances,
     /// Show the service's history.
     History,
-    /// Send a share of traffic to the target group.
-    Canary,
     /// Bake the target group, or join its running bake.
     Bake,
     /// Set the service's weights.
@@ -46,11 +44,11 @@ pub enum Verb {
     /// Send all traffic to the target group.
     Switch,
     /// Send all traffic to the target group, even if it was rolled back or torn down.
-    RetrySwitch,
+    Redeploy,
     /// Roll back the target group.
     Rollback,
-    /// Roll back the target group, even if that sends more traffic to a newer release.
-    ForceRollback,
+    /// Restore the route from an earlier revision.
+    RestoreRoute,
     /// Tear down the target group.
     Teardown,
     /// Delete services that haven't had any instances for a long time.
@@ -65,10 +63,6 @@ pub enum Verb {
     RolloutStatus,
     /// Start a rollout of the target group.
     StartRollout,
-    /// Start a rollout of the target group, even if it was rolled back.
-    RetryRollout,
-    /// Wait for the target group's rollout to finish.
-    AwaitRollout,
     /// Advance the target group's rollout by one step.
     Promote,
     /// Promote the target group to 100%, skipping the remaining steps.

@@ -43,7 +43,7 @@ pub enum FallbackPolicy {
     None,
     /// Fall back to standby, retiring and remote groups, in that order.
     Standby,
-    /// Fall back to standby, dark, retiring and remote groups, in that order.
+    /// Fall back to standby, dark, retiring, withdrawn and remote groups, in that order.
     #[default]
     Dark,
 }
@@ -54,7 +54,7 @@ impl FallbackPolicy {
         match state {
             GroupState::Active => true,
             GroupState::Standby | GroupState::Retiring | GroupState::Remote => self != Self::None,
-            GroupState::Dark => self == Self::Dark,
+            GroupState::Dark | GroupState::Withdrawn => self == Self::Dark,
             GroupState::RolledBack | GroupState::TornDown => false,
         }
     }

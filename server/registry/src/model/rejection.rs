@@ -60,7 +60,7 @@ pub enum Rejection {
     },
 
     /// A group doesn't have enough ready instances or capacity for its new weight.
-    #[error("{0}. Start more instances")]
+    #[error("{0}. {advice}", advice = .0.advice())]
     TooFewReady(Box<TooFewReady>),
 
     /// A new rule targets a group with no ready instances.
@@ -105,7 +105,7 @@ pub enum Rejection {
     )]
     GroupRemote(GroupName),
 
-    /// The group was rolled back, and the request didn't set `retry`.
+    /// The group was rolled back, and the request didn't set `redeploy`.
     #[error("{service} {group} was reverted by {by}. Nothing was changed")]
     RolledBack {
         /// The service name.
@@ -145,7 +145,7 @@ pub enum Rejection {
         description: String,
     },
 
-    /// There is no usable route to roll back to, or the choice is ambiguous.
+    /// The release can't be rolled back.
     #[error("{cause}. Nothing was changed")]
     RollbackBlocked {
         /// Why the rollback is blocked.
@@ -369,23 +369,24 @@ impl Rejection {
             | Self::GroupHasWeight { only: true, .. }
             | Self::LastReady { .. }
             | Self::RollbackBlocked {
-                cause: RollbackBlocked::NoneReady { .. } | RollbackBlocked::NewerRelease { .. },
+                cause: RollbackBlocked::NoneReady { .. },
                 ..
             }
-            | Self::Deploy(DeployRejection::BakeNotPassed { .. })
+            | Self::Deploy(
+                DeployRejection::NotPassed { .. }
+                | DeployRejection::Unfinished {
+                    is_switch: true, ..
+                },
+            )
             | Self::Rollout(
                 RolloutRejection::RaisesCanary { .. } | RolloutRejection::NotReady(_),
             ) => {
                 vec!["force"]
             }
             Self::RolledBack { .. }
-            | Self::Deploy(
-                DeployRejection::AlreadyReplaced { .. } | DeployRejection::Withdrawn { .. },
-            ) => {
-                vec!["retry"]
+            | Self::Deploy(DeployRejection::Standby { .. } | DeployRejection::Withdrawn { .. }) => {
+                vec!["redeploy"]
             }
-            Self::Rollout(RolloutRejection::Other { .. })
-            | Self::Deploy(DeployRejection::OtherCanary { .. }) => vec!["replace"],
             Self::Replayed(rejection) => rejection.overrides.iter().map(String::as_str).collect(),
             _ => Vec::new(),
         }
@@ -403,7 +404,9 @@ impl Rejection {
             | Self::Overtaken { .. }
             | Self::LeaderChanged
             | Self::StartedTooEarly { .. } => RejectionKind::Outdated,
+            Self::TooFewReady(shortage) if shortage.has_service_shrunk => RejectionKind::Rejected,
             Self::TooFewReady(_)
+            | Self::Deploy(DeployRejection::Unfinished { .. })
             | Self::RuleWithoutInstance { .. }
             | Self::RollbackBlocked {
                 cause: RollbackBlocked::NoneReady { .. },
@@ -450,65 +453,29 @@ impl From<&Rejection> for StoredRejection {
 /// The reason a rollback can't proceed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RollbackBlocked {
-    /// There is no record of a traffic change to undo.
-    #[error("{0} has no earlier route to roll back to")]
-    FirstRoute(ServiceName),
-    /// There is no record of a route from before the group received traffic.
-    #[error("{service} has no earlier route without group {group}")]
-    FirstGroup {
+    /// The service has no deploy record.
+    #[error("{0} has no deploy to roll back")]
+    NoDeploy(ServiceName),
+    /// The request names an active or standby release other than the deployed one.
+    #[error(
+        "cannot roll back {service} {group}: the latest deploy is {deployed}, and a rollback names \
+         the release to take traffic away from"
+    )]
+    NotDeployed {
         /// The service name.
         service: ServiceName,
-        /// The group being rolled back.
+        /// The group in the request.
         group: GroupName,
+        /// The deployed release.
+        deployed: GroupName,
     },
-    /// Traffic was last moved back to an older release, possibly to escape a bad one.
-    #[error(
-        "{change} moved {service} traffic back to {}, so undoing it could restore a bad release",
-        format_groups(.groups)
-    )]
-    Returned {
-        /// The service name.
-        service: ServiceName,
-        /// The groups that traffic was moved back to.
-        groups: Vec<GroupName>,
-        /// A description of the change.
-        change: String,
-    },
-    /// A rule was added for a dark group after the last deploy. The operator could mean either the
-    /// dark group or the deployed release.
-    #[error(
-        "cannot tell which group to roll back: a rule also routes {service} traffic to {group}, \
-         which has no weight"
-    )]
-    NewerRule {
-        /// The service name.
-        service: ServiceName,
-        /// The group that the rule targets.
-        group: GroupName,
-    },
-    /// Every group in the earlier route is gone or rolled back, and no standby group is running.
-    #[error(
-        "the earlier route for {service} used {}, which has since been rolled back or torn down",
-        format_groups(.groups)
-    )]
+    /// Every release that the deploy replaced has been torn down or rolled back.
+    #[error("cannot roll back {service} {group}: the releases that it replaced are gone")]
     GroupsGone {
         /// The service name.
         service: ServiceName,
-        /// The groups in the earlier route.
-        groups: Vec<GroupName>,
-    },
-    /// The traffic could only go to a newer release, which may be the faulty one.
-    #[error(
-        "this rollback would send {}% of {service} traffic to {group}, which is a newer release",
-        percent(*.weight)
-    )]
-    NewerRelease {
-        /// The service name.
-        service: ServiceName,
-        /// The newer release.
+        /// The deployed release.
         group: GroupName,
-        /// The weight that the newer release would receive, in basis points.
-        weight: u32,
     },
     /// The earlier route has no ready instance.
     #[error(

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::model::command::{Adjustment, Share, Target, Undo};
+use crate::model::command::{Adjustment, Share, Target, TeardownTarget, Undo};
 use crate::model::instance::Capacity;
 use crate::model::name::{GroupName, InstanceId};
 use crate::model::notice::Notice;
@@ -22,8 +22,7 @@ use crate::model::text::{Author, RequestId};
 pub(crate) enum Operation {
     Shift(Target, Option<RoutePolicy>, Option<Rules>),
     Rollback(Undo),
-    Teardown(GroupName),
-    TeardownPredecessors(GroupName),
+    Teardown(TeardownTarget),
     Adjust(InstanceId, Adjustment),
     StartRollout(GroupName),
     UpdateRollout(Action),
@@ -53,7 +52,6 @@ impl Operation {
             Self::Shift(..)
             | Self::Rollback(_)
             | Self::Teardown(_)
-            | Self::TeardownPredecessors(_)
             | Self::StartRollout(_)
             | Self::UpdateRollout(_) => None,
         }
@@ -61,10 +59,7 @@ impl Operation {
 
     /// Returns whether applying the operation twice has the same effect as applying it once.
     pub(crate) fn is_idempotent(&self) -> bool {
-        !matches!(
-            self,
-            Self::Rollback(Undo::LastChange) | Self::UpdateRollout(Action::Promote)
-        )
+        *self != Self::UpdateRollout(Action::Promote)
     }
 
     /// Returns whether to apply this operation even though `newer` was applied while it was in
@@ -107,7 +102,7 @@ impl fmt::Display for Operation {
                 write!(f, "weights {}", format_weights(weights))
             }
             Self::Shift(Target::SwitchTo(group), ..) => write!(f, "a switch to {group}"),
-            Self::Shift(Target::Canary { group, share, .. }, ..) => match share {
+            Self::Shift(Target::Canary { group, share }, ..) => match share {
                 Share::Even => write!(f, "a canary of {group}"),
                 Share::BasisPoints(share) => {
                     write!(f, "a canary of {group} at {}%", percent(share.get()))
@@ -117,10 +112,10 @@ impl fmt::Display for Operation {
             Self::Shift(Target::Keep, _, None) => f.write_str("a policy change"),
             Self::Rollback(Undo::Group(None)) => f.write_str("a rollback"),
             Self::Rollback(Undo::Group(Some(group))) => write!(f, "a rollback of {group}"),
-            Self::Rollback(Undo::LastChange) => f.write_str("a rollback of the last change"),
             Self::Rollback(Undo::Since(revision)) => write!(f, "a rollback to revision {revision}"),
-            Self::Teardown(group) => write!(f, "a teardown of {group}"),
-            Self::TeardownPredecessors(group) => {
+            Self::Teardown(TeardownTarget::Old) => f.write_str("a teardown of the old releases"),
+            Self::Teardown(TeardownTarget::Group(group)) => write!(f, "a teardown of {group}"),
+            Self::Teardown(TeardownTarget::ReplacedBy(group)) => {
                 write!(f, "a teardown of the releases replaced by {group}")
             }
             Self::StartRollout(group) => write!(f, "a rollout of {group}"),

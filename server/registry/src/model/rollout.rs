@@ -120,7 +120,7 @@ pub enum State {
     TakenOver,
     /// A bake passed at its starting share.
     Passed,
-    /// A bake ended immediately, because there is no previous release to compare with.
+    /// There was no previous release to compare with, or a bake had no traffic to analyze.
     NotAnalyzed,
 }
 
@@ -152,6 +152,8 @@ pub enum Cause {
     ServiceWorse,
     /// A canary can't be observed, serves too few requests, or has an instance that keeps failing.
     CanarySuspected,
+    /// The release was accepted although its traffic wasn't analyzed.
+    NoData,
 }
 
 /// A cause with its explanation.

@@ -130,24 +130,9 @@ impl Weights {
         (!shares.is_empty()).then_some(Self(shares))
     }
 
-    /// Returns a copy in which groups matching `is_fixed` are pinned to their weights in `earlier`.
-    ///
-    /// The remaining groups are scaled proportionally. Returns `None` if there aren't any.
-    pub(crate) fn with_fixed(
-        &self,
-        earlier: &Self,
-        is_fixed: impl Fn(&GroupName) -> bool,
-    ) -> Option<Self> {
-        let fixed = earlier.0.iter().filter(|(name, _)| is_fixed(name));
-        let rest = WHOLE - fixed.clone().map(|(_, weight)| weight.get()).sum::<u32>();
-        let mut weights = self.scale_matching(|name| !is_fixed(name), rest);
-        if weights.is_empty() {
-            return None;
-        }
-
-        weights.extend(fixed.cloned());
-        sort_by_name(&mut weights);
-        Some(Self(weights))
+    /// Returns the other groups, scaled up to 100%, or `None` if there aren't any.
+    pub(crate) fn without(&self, group: &GroupName) -> Option<Self> {
+        self.filter_groups(|name| name != group)
     }
 
     /// Returns the bucket order for these weights, preserving the order in `earlier`.
@@ -224,14 +209,8 @@ impl Route {
         self.with_weights_in_order(weights, &self.bucket_order)
     }
 
-    /// Returns a copy with weights restored from `earlier`.
-    ///
-    /// The bucket order is restored too, so that sticky keys map to the same groups as before.
-    pub(crate) fn with_restored_weights(&self, weights: Weights, earlier: &Self) -> Self {
-        self.with_weights_in_order(weights, &earlier.bucket_order)
-    }
-
-    fn with_weights_in_order(&self, weights: Weights, order: &[GroupName]) -> Self {
+    /// Returns a copy with new weights, whose buckets follow `order`.
+    pub(crate) fn with_weights_in_order(&self, weights: Weights, order: &[GroupName]) -> Self {
         Self {
             bucket_order: weights.bucket_order(order),
             weights,

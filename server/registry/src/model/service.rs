@@ -1,18 +1,18 @@
 //! Per-service state: groups, instances, route and history.
 //!
 //! A service is created by its first registration, and becomes visible to callers once it has a
-//! route. Every group that the route refers to must exist, and must not be retiring or rolled back.
+//! route. Every group that the route refers to must exist, and must not be retiring.
 
-mod replaced;
-pub(crate) mod rollback_point;
+mod deploys;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::model::command::{Change, KnownRoute};
+use crate::model::deploy::Deploy;
 use crate::model::drain::Drain;
 use crate::model::event::Event;
-use crate::model::group::{Group, GroupState, Tally};
+use crate::model::group::{Group, GroupState, Standing, Tally};
 use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::instance::{Instance, Status};
 use crate::model::instances::Instances;
@@ -21,7 +21,6 @@ use crate::model::name::{GroupName, InstanceId, ServiceName};
 use crate::model::request_record::RequestRecord;
 use crate::model::revision::Revision;
 use crate::model::route::Route;
-use crate::model::service::rollback_point::LastRaise;
 use crate::model::timestamp::Timestamp;
 use crate::model::view::ServiceView;
 
@@ -53,8 +52,7 @@ pub struct Service {
     pub(crate) instances: Instances,
     /// Recent route changes, oldest first.
     pub(crate) history: VecDeque<Arc<RouteChange>>,
-    /// The change to undo when a rollback doesn't specify a group.
-    pub(crate) last_raise: Option<LastRaise>,
+    pub(crate) deploy: Option<Deploy>,
     /// Recent changes that didn't affect the route, such as drains, oldest first.
     pub(crate) other_changes: VecDeque<Arc<RouteChange>>,
     /// Active drains, which can outlive their instances.
@@ -74,7 +72,7 @@ pub struct Service {
 pub(crate) struct NewRoute {
     pub(crate) route: Arc<Route>,
     pub(crate) kind: ChangeKind,
-    /// For a rollback, the revision that originally created this route or its weights.
+    /// For a rollback to a revision, that revision.
     pub(crate) restored: Option<Revision>,
 }
 
@@ -124,17 +122,21 @@ impl Service {
     /// Returns the group state to publish in views.
     ///
     /// A rolled-back group is still reported as rolled back during its teardown, so that callers
-    /// don't use the group as a fallback.
+    /// don't use the group as a fallback. While a rule sends it test traffic, callers have to
+    /// connect to it, so it's reported as withdrawn.
     pub(crate) fn state_for_callers(&self, group: &Group) -> GroupState {
+        let is_rolled_back = group.rolled_back_by.is_some();
         if group.name.is_remote() {
             GroupState::Remote
-        } else if group.rolled_back_by.is_some() {
+        } else if is_rolled_back && !self.is_in_route(&group.name) {
             GroupState::RolledBack
         } else if group.retiring {
             GroupState::Retiring
         } else if self.weight(&group.name) > 0 {
             GroupState::Active
-        } else if group.had_weight && !group.was_undone {
+        } else if is_rolled_back || group.standing == Standing::Withdrawn {
+            GroupState::Withdrawn
+        } else if group.standing == Standing::Served {
             GroupState::Standby
         } else if self.torn_down.contains(&group.name) && !self.is_in_route(&group.name) {
             GroupState::TornDown
@@ -161,6 +163,12 @@ impl Service {
             .filter(|instance| instance.origin().is_none())
     }
 
+    /// Returns whether a group has a self-registered process that started after `revision`.
+    pub fn has_process_since(&self, group: &GroupName, revision: Revision) -> bool {
+        self.leased_instances()
+            .any(|instance| instance.group() == group && instance.address_since() > revision)
+    }
+
     /// Looks up an instance by ID.
     pub fn instance(&self, id: &InstanceId) -> Option<&Arc<Instance>> {
         self.instances.get(id)
@@ -175,6 +183,17 @@ impl Service {
     /// Returns recent route changes, newest first.
     pub fn history(&self) -> impl ExactSizeIterator<Item = &Arc<RouteChange>> {
         self.history.iter().rev()
+    }
+
+    /// Returns the most recent weight change in the history, if any.
+    pub fn last_weight_change(&self) -> Option<&Arc<RouteChange>> {
+        self.history().find(|change| change.changes_weights())
+    }
+
+    /// Returns whether the history starts with a route that was recovered after data loss.
+    pub(crate) fn was_recovered(&self) -> bool {
+        let oldest = self.history.front();
+        oldest.is_some_and(|change| matches!(change.kind, ChangeKind::Recovered { .. }))
     }
 
     /// Returns recent changes that didn't affect the route, newest first.
@@ -205,7 +224,7 @@ impl Service {
             service: self.name.clone(),
             group_of: None,
             revision: self.revision,
-            release_order: self.release_order(&route),
+            deploy: self.known_deploy(),
             baseline: self.baseline,
             route,
             fallback_route: self.fallback_route(),
@@ -249,7 +268,7 @@ impl Service {
             torn_down: VecDeque::new(),
             instances: Instances::default(),
             history: VecDeque::new(),
-            last_raise: None,
+            deploy: None,
             other_changes: VecDeque::new(),
             drains: BTreeMap::new(),
             requests: VecDeque::new(),
@@ -308,7 +327,9 @@ impl Service {
     /// Removes an empty group if it's retiring or has no routing state worth keeping.
     pub(crate) fn remove_group_if_unused(&mut self, name: &GroupName) {
         let is_new = |group: &Group| {
-            !group.had_weight && group.rolled_back_by.is_none() && !self.is_in_route(name)
+            group.standing == Standing::New
+                && group.rolled_back_by.is_none()
+                && !self.is_in_route(name)
         };
         let is_unused = |group: &Group| group.instances == 0 && (group.retiring || is_new(group));
         if self.groups.get(name).is_some_and(is_unused) {
@@ -323,6 +344,8 @@ impl Service {
         let Some(group) = self.groups.remove(name) else {
             return;
         };
+
+        self.deploy.take_if(|deploy| deploy.release == *name);
 
         if group.retiring && !self.torn_down.contains(name) {
             if self.torn_down.len() >= GROUPS_MAX {
@@ -386,18 +409,16 @@ impl Service {
             subject: None,
             before: self.route.clone(),
             after: Arc::clone(&new.route),
-            before_origin: self.origin(),
             restored: new.restored,
         });
 
-        self.record_raise(&entry);
         self.update_groups(&new.route);
 
         // When a traffic split begins, record the capacity of the group that had 100%. Until the
         // split ends, that's our estimate of the capacity needed for the full load.
         self.baseline = match (self.sole_active_group(), new.route.weights.only()) {
             (_, Some(_)) => None,
-            (Some(alone), None) => Some(self.ready_capacity(alone)),
+            (Some(alone), None) => Some(self.capacity_of(std::slice::from_ref(alone))),
             (None, None) => self.baseline,
         };
 
@@ -413,23 +434,14 @@ impl Service {
         entry
     }
 
-    /// Updates group state for a new route.
-    ///
-    /// A rolled-back group loses that status if the route gives it weight. If the group only gets a
-    /// rule, the status is suspended until the rule is removed.
+    /// Clears the marks on every group that `route` gives weight to.
     fn update_groups(&mut self, route: &Route) {
         self.torn_down.retain(|name| route.weights.get(name) == 0);
 
         for (name, group) in &mut self.groups {
-            let suspended = group.suspended_rollback.take();
-            let rollback = group.rolled_back_by.take().or(suspended);
-
             if route.weights.get(name) > 0 {
-                group.had_weight = true;
-            } else if route.rules.targets(name) {
-                group.suspended_rollback = rollback;
-            } else {
-                group.rolled_back_by = rollback;
+                group.standing = Standing::Served;
+                group.rolled_back_by = None;
             }
         }
     }
@@ -457,7 +469,6 @@ impl Service {
             subject: Some(description),
             before: None,
             after: Arc::clone(route),
-            before_origin: None,
             restored: None,
         });
 
@@ -488,13 +499,7 @@ impl Service {
         self.revision = at;
         self.baseline = None;
         self.canary = None;
-        self.last_raise = None;
-    }
-
-    /// Returns the revision that originally created the current route.
-    pub(crate) fn origin(&self) -> Option<Revision> {
-        self.route.as_ref()?;
-        self.history.back().map(|newest| newest.origin())
+        self.deploy = None;
     }
 
     /// Returns the group that receives 100% of traffic, if any.
@@ -502,14 +507,11 @@ impl Service {
         self.route.as_ref()?.weights.only()
     }
 
-    fn ready_capacity(&self, group: &GroupName) -> u64 {
-        let mut tally = Tally::default();
-        for instance in self.instances.iter() {
-            if instance.group() == group {
-                tally.record(instance);
-            }
-        }
-        tally.ready_capacity
+    /// Returns the total ready capacity of `groups`.
+    pub fn capacity_of(&self, groups: &[GroupName]) -> u64 {
+        let tallies = self.tally();
+        let tallies = groups.iter().filter_map(|group| tallies.get(group));
+        tallies.map(|tally| tally.ready_capacity).sum()
     }
 
     /// Returns the active drains, sorted by instance ID.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::model::deploy::KnownDeploy;
 use crate::model::group::GroupState;
 use crate::model::instances::Instances;
 use crate::model::name::{GroupName, ServiceName};
@@ -30,8 +31,8 @@ pub struct ServiceView {
     /// When the service first registered, in this cluster or a previous one. Only set while `route`
     /// is still the one created by that registration.
     pub first_registration_at: Option<Timestamp>,
-    /// The weighted groups, oldest release first.
-    pub release_order: Vec<GroupName>,
+    /// The latest deploy.
+    pub deploy: Option<KnownDeploy>,
     /// The ready capacity that served all traffic just before the current traffic split began. Only
     /// set during a split.
     pub baseline: Option<u64>,

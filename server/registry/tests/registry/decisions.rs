@@ -1,8 +1,8 @@
 //! Tests that scripts, later rollbacks and reported routes don't undo an operator's decision.
 
 use trimtab_registry::outcome::Effect;
-use trimtab_registry::rejection::{Rejection, RollbackBlocked};
-use trimtab_registry::revision::Position;
+use trimtab_registry::rejection::Rejection;
+use trimtab_registry::revision::{Position, Revision};
 
 use crate::properties::round_trip;
 use crate::registration::{known, register_with_route};
@@ -19,7 +19,7 @@ fn releases() -> World {
 }
 
 #[test]
-fn rolled_back_group_needs_retry_to_regain_weight() {
+fn rolled_back_group_needs_redeploy_to_regain_weight() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(canary("v2", 1_000)).unwrap();
     world.rollback().unwrap();
@@ -38,7 +38,7 @@ fn rolled_back_group_needs_retry_to_regain_weight() {
         let by = "a rollback by ops at revision 4 (release)";
         assert!(rejection.to_string().contains(by), "{rejection}");
     }
-    world.retry(canary("v2", 100)).unwrap();
+    world.redeploy(canary("v2", 100)).unwrap();
     world.shift(switch("v2")).unwrap();
     assert_eq!(world.groups("s"), "v1:STANDBY v2:ACTIVE");
 }
@@ -55,21 +55,20 @@ fn dark_group_can_be_rolled_back() {
 fn rolling_back_a_standby_group_leaves_it_available() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
-    roll_back(&mut world, "v1");
+    world.rejected(&rollback("s", Undo::Group(Some(group("v1")))));
     roll_back(&mut world, "v2");
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
 }
 
 #[test]
-fn undoing_a_rollback_locks_out_no_group() {
+fn undone_rollback_can_be_repeated() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let switched = world.shift(switch("v2")).unwrap().revision;
     world.rollback().unwrap();
     world.routed(&rollback("s", Undo::Since(switched))).unwrap();
     assert_eq!(world.groups("s"), "v1:STANDBY v2:ACTIVE");
-    world.step_back().unwrap();
-    assert_eq!(world.groups("s"), "v1:ACTIVE v2:DARK");
-    world.shift(switch("v2")).unwrap();
+    world.rollback().unwrap();
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
 }
 
 #[test]
@@ -90,20 +89,13 @@ fn group_stays_rolled_back_during_and_after_its_teardown() {
 }
 
 #[test]
-fn rollback_keeps_a_later_canary_and_a_later_rollback() {
-    for (first, between, second) in [
-        ("v2", "v1=9100 v3=900", "v3"),
-        ("v3", "v1=9000 v2=1000", "v2"),
-    ] {
-        let mut world = releases();
-        world.shift(canary("v2", 1_000)).unwrap();
-        let both = [("v1", 8_100), ("v2", 1_000), ("v3", 900)];
-        world.shift(weights(&both)).unwrap();
-        roll_back(&mut world, first);
-        assert_eq!(world.weights("s"), between);
-        roll_back(&mut world, second);
-        assert_eq!(world.weights("s"), "v1=10000");
-    }
+fn rollback_keeps_a_canary_that_the_deploy_listed() {
+    let mut world = releases();
+    world.shift(canary("v2", 1_000)).unwrap();
+    let both = [("v1", 8_100), ("v2", 1_000), ("v3", 900)];
+    world.shift(weights(&both)).unwrap();
+    roll_back(&mut world, "v3");
+    assert_eq!(world.weights("s"), "v1=9000 v2=1000");
 }
 
 #[test]
@@ -125,38 +117,47 @@ fn rollback_does_not_return_to_a_canary_that_was_ended() {
     world.shift(switch("v2")).unwrap();
     world.shift(canary("v3", 1_000)).unwrap();
     world.shift(switch("v2")).unwrap();
-    roll_back(&mut world, "v2");
-    assert_eq!(world.weights("s"), "v1=10000");
+    let (_, choices) =
+        rollback_blocked(world.rejected(&rollback("s", Undo::Group(Some(group("v2"))))));
+    assert_eq!(
+        choices,
+        [
+            "To send all traffic to v1: Switch s v1",
+            "To see the releases: Status s "
+        ]
+    );
 }
 
 #[test]
-fn rollback_covers_both_groups_of_a_deploy() {
+fn shift_that_starts_two_releases_is_undone_by_revision() {
     let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
     let all = [("v1", 8_000), ("v2", 1_000), ("v3", 1_000)];
     world.shift(weights(&all)).unwrap();
     world
         .shift(weights(&[("v2", 5_000), ("v3", 5_000)]))
         .unwrap();
-    world.rollback().unwrap();
-    assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK v3:ROLLED_BACK");
+    let (_, choices) = rollback_blocked(world.rollback().unwrap_err());
+    assert_eq!(
+        choices,
+        ["To restore a route from the history: RestoreRoute s "]
+    );
+
+    world
+        .routed(&rollback("s", Undo::Since(Revision(1))))
+        .unwrap();
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:WITHDRAWN v3:WITHDRAWN");
 }
 
 #[test]
 fn rollback_never_returns_to_a_group_that_was_rolled_back() {
     let mut world = releases();
-    world.shift(switch("v2")).unwrap();
-    world.shift(canary("v3", 1_000)).unwrap();
-    let v2 = || Undo::Group(Some(group("v2")));
-    let (cause, _) = rollback_blocked(world.rejected(&rollback("s", v2())));
-    assert!(
-        matches!(&cause, RollbackBlocked::NewerRelease { group, .. }
-            if group.as_str() == "v3"),
-        "{cause}"
-    );
-    world.routed(&rollback_all(&["s"], v2(), forced())).unwrap();
-    assert_eq!(world.weights("s"), "v3=10000");
+    world.shift(canary("v2", 1_000)).unwrap();
+    world.shift(switch("v3")).unwrap();
     roll_back(&mut world, "v3");
-    assert_eq!(world.weights("s"), "v1=10000");
+    assert_eq!(
+        world.groups("s"),
+        "v1:ACTIVE v2:ROLLED_BACK v3:ROLLED_BACK v4:DARK"
+    );
 }
 
 #[test]

@@ -56,7 +56,6 @@ fn commands() -> Vec<Command> {
         shift(shifts, named("deploy-1")),
         rollback("catalog", Undo::Group(None)),
         rollback("catalog", Undo::Group(Some(group("v2")))),
-        rollback("catalog", Undo::LastChange),
         rollback("catalog", Undo::Since(Revision(300))),
         teardown("catalog", "v1", forced()),
         adjust("catalog", "a", Adjustment::Drain(None)),

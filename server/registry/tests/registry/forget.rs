@@ -52,7 +52,7 @@ fn history_per_service_shrinks_in_large_registries() {
         world.register(&format!("s{number}"), "v1", &format!("a{number}"));
     }
     for _ in 0..40 {
-        world.shift(switch("v2")).unwrap();
+        world.redeploy(switch("v2")).unwrap();
         world.shift(switch("v1")).unwrap();
     }
     let kept = world.registry.service(&service("s")).unwrap().history();

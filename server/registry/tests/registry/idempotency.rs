@@ -5,7 +5,7 @@ use trimtab_registry::instance::{DeclaredStatus, Status};
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::{Position, Revision};
-use trimtab_registry::text::{Reason, RequestId};
+use trimtab_registry::text::Reason;
 use trimtab_registry::timestamp::Timestamp;
 
 use crate::world::*;
@@ -162,7 +162,6 @@ fn reused_request_id_is_rejected_with_its_original_use() {
         keep(full_policy()),
         rollback_all(&["s"], Undo::Group(None), named("a")),
         rollback_all(&["s"], Undo::Group(Some(group("v2"))), named("a")),
-        rollback_all(&["s"], Undo::LastChange, named("a")),
         rollback_all(&["s"], Undo::Since(Revision(1)), named("a")),
         teardown("s", "v2", named("a")),
         adjust_with("v1-0", Adjustment::Drain(None), named("a")),
@@ -236,17 +235,6 @@ fn concurrent_rollbacks_apply_once() {
     assert_eq!(world.weights("s"), "v2=10000");
     // A retry gets the same response.
     assert_eq!(world.routed(&second).unwrap(), twin);
-
-    let [first, second] = both(&world, Undo::LastChange).map(|command| match command {
-        Command::Rollback(mut request) => {
-            request.change.request_id = RequestId::default();
-            Command::Rollback(request)
-        }
-        other => other,
-    });
-    assert_eq!(world.routed(&first).unwrap().effect, Effect::Changed);
-    superseded(&world.rejected(&second));
-    assert_eq!(world.weights("s"), "v1=10000");
 }
 
 #[test]
@@ -255,7 +243,7 @@ fn delayed_rollback_does_not_undo_a_redeploy() {
     world.shift(canary("v2", 100)).unwrap();
     let lost = rollback_all(&["s"], Undo::Group(None), starting(&world, "a"));
     world.rollback().unwrap();
-    world.retry(canary("v2", 200)).unwrap();
+    world.redeploy(canary("v2", 200)).unwrap();
     superseded(&world.rejected(&lost));
     assert_eq!(world.weights("s"), "v1=9800 v2=200");
 }

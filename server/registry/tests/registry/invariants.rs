@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use trimtab_registry::command::Command;
+use trimtab_registry::deploy::Analysis;
 use trimtab_registry::event::Event;
+use trimtab_registry::group::{GroupState, Standing};
 use trimtab_registry::instance::{Instance, LeaseKey, Status};
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::route::WHOLE;
@@ -55,12 +57,18 @@ pub(crate) fn check_invariants(registry: &Registry) {
         assert_eq!(sum, WHOLE);
         for (name, weight) in view.route.weights.iter() {
             let group = service.group(name).unwrap();
-            assert!(weight > 0 && group.had_weight && !group.retiring);
+            assert!(weight > 0 && group.standing == Standing::Served && !group.retiring);
             assert_eq!(group.rolled_back_by, None);
         }
         for name in view.route.rules.groups() {
             let group = service.group(name).unwrap();
-            assert!(!group.retiring && group.rolled_back_by.is_none());
+            assert!(!group.retiring);
+            assert_ne!(service.group_state(name), Some(GroupState::RolledBack));
+        }
+        if let Some(deploy) = service.active_deploy() {
+            let live = registry.live_canary(service.name());
+            let is_analyzed = live.is_some_and(|live| live.group == deploy.release);
+            assert_eq!(deploy.analysis == Analysis::Live, is_analyzed);
         }
         let last_bucket = view.route.buckets().last().map(|(_, range)| range.end);
         assert_eq!(last_bucket, Some(WHOLE));
@@ -70,7 +78,7 @@ pub(crate) fn check_invariants(registry: &Registry) {
         for (name, tally) in service.tally() {
             let group = service.group(&name).unwrap();
             assert_eq!(group.instances, tally.instances);
-            let is_decided = group.had_weight
+            let is_decided = group.standing != Standing::New
                 || group.rolled_back_by.is_some()
                 || view.route.rules.targets(&name);
             assert!(tally.instances > 0 || (is_decided && !group.retiring));
@@ -94,6 +102,12 @@ fn check_rollouts(registry: &Registry) {
             let has_route = registry.view(&canary.service).is_some();
             if has_route && rollout.step.is_some() {
                 assert_eq!(registry.canary_weight(canary), rollout.share());
+                assert!(
+                    registry
+                        .service(&canary.service)
+                        .unwrap()
+                        .is_deployed(&canary.group)
+                );
             }
         }
     }
@@ -182,16 +196,19 @@ pub(crate) fn check_step(before: &Registry, world: &World, command: &Command, ou
     }
 }
 
-/// Checks that a rule can only target a rolled-back group after a change with `retry` set.
+/// Checks that a rule can only target a rolled-back group after a change with `redeploy` set.
 fn check_marks(before: &Registry, now: &Registry, command: &Command) {
-    if matches!(command, Command::Shift(request) if request.change.retry) {
+    if matches!(command, Command::Shift(request) if request.change.redeploy) {
         return;
     }
     for old in before.services() {
         let Some(view) = now.view(old.name()) else {
             continue;
         };
-        for group in old.groups().filter(|group| group.rolled_back_by.is_some()) {
+        for group in old
+            .groups()
+            .filter(|group| old.group_state(&group.name) == Some(GroupState::RolledBack))
+        {
             assert!(!view.route.rules.targets(&group.name), "{}", group.name);
         }
     }

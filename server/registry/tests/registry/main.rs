@@ -9,6 +9,7 @@
 mod addresses;
 mod changes;
 mod decisions;
+mod deploys;
 mod encoding;
 mod expire_leases;
 mod forget;

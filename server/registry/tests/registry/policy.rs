@@ -28,7 +28,7 @@ fn policy_change_keeps_weights_and_can_be_undone() {
     let again = world.routed(&policy("s", full_policy())).unwrap();
     assert_eq!(again.effect, Effect::Unchanged);
 
-    world.step_back().unwrap();
+    world.restore_previous_route().unwrap();
     assert_eq!(current_policy(&world), RoutePolicy::default());
     assert_eq!(world.weights("s"), "v1=9000 v2=1000");
 }

@@ -3,7 +3,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
-use trimtab_registry::command::{Change, Command, Target};
+use trimtab_registry::command::{Change, Command};
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::route::{BasisPoints, WHOLE};
@@ -141,41 +141,24 @@ proptest! {
         prop_assert_eq!(other, world.registry);
     }
 
-    /// Routes behave like a stack: a shift pushes one, and `Undo::LastChange` pops it, restoring
-    /// the previous route exactly.
     #[test]
-    fn undoing_the_last_change_restores_the_exact_route(moves in vec(prop::option::weighted(0.6, targets()), 1..90)) {
-        let mut world = World::default();
-        for name in GROUPS {
-            world.add_instances("s", name, 1);
-        }
-        let route = |world: &World| world.registry.view(&service("s")).unwrap().route;
-        let mut routes = vec![route(&world)];
+    fn rollback_to_a_revision_restores_the_exact_route(moves in vec(targets(), 1..45)) {
+        let mut world = World::with(&GROUPS.map(|name| (name, 1)));
+        let mut views = Vec::new();
         for target in moves {
-            match target {
-                Some(target) => {
-                    let request = shift(vec![to("s", target)], forced());
-                    if world.routed(&request).is_ok_and(|routed| routed.effect == Effect::Changed) {
-                        routes.push(route(&world));
-                    }
-                }
-                None => {
-                    let rolled_back = world.step_back();
-                    if routes.len() > 1 {
-                        prop_assert_eq!(rolled_back.unwrap().effect, Effect::Changed);
-                        routes.pop();
-                    } else {
-                        prop_assert!(rolled_back.is_err());
-                    }
-                }
-            }
-            prop_assert_eq!(routes.last(), Some(&route(&world)));
+            views.push(world.registry.view(&service("s")).unwrap());
+            let _ = world.apply(&shift(vec![to("s", target)], Change { redeploy: true, ..forced() }));
+        }
+
+        for view in views.iter().rev() {
+            world.routed(&rollback("s", Undo::Since(view.route_revision))).unwrap();
+            prop_assert_eq!(&world.registry.view(&service("s")).unwrap().route, &view.route);
         }
     }
 
     /// Rolling back a group restores the last weights that excluded it. If other groups have
     /// changed since, they keep their current proportions instead. The policy is unaffected, and
-    /// newer releases never gain weight.
+    /// naming any other release moves no traffic.
     #[test]
     fn rollback_of_a_group_restores_the_last_weights_without_it(
         moves in vec((targets(), prop::option::of(policies())), 1..40),
@@ -183,15 +166,18 @@ proptest! {
         let mut world = World::with(&GROUPS.map(|name| (name, 1)));
         let route = |world: &World| world.registry.view(&service("s")).unwrap().route;
         let mut earlier = vec![route(&world)];
-        for (mut target, policy) in moves {
-            // A replaced canary is rolled back, so its weight is deliberately not restored.
-            if let Target::Canary { replace, .. } = &mut target {
-                *replace = false;
-            }
+        for (target, policy) in moves {
             let mut request = to("s", target);
             request.policy = policy;
             // The shift may be rejected, for example if a canary has no other active group.
-            let _ = world.apply(&shift(vec![request], forced()));
+            let mut without_canary = World { registry: world.registry.clone(), ..World::default() };
+            let update = world.routed(&shift(vec![request], Change { redeploy: true, ..forced() }));
+
+            // Replacing a canary is equivalent to rolling it back first.
+            if update.is_ok_and(|update| describe_notices(&update.warnings).contains("previous canary")) {
+                without_canary.rollback().unwrap();
+                earlier.push(route(&without_canary));
+            }
             earlier.push(route(&world));
         }
         let now = route(&world);
@@ -201,15 +187,10 @@ proptest! {
             let without = earlier.iter().rev().find(|route| route.weights.get(&name) == 0);
             let after = route(&world);
             let stored = world.registry.service(&service("s")).unwrap();
-            let release_number = |name: &_| stored.group(name).unwrap().release_number;
-            let is_newer = |other: &_| release_number(other) > release_number(&name);
-            for (other, weight) in after.weights.iter().filter(|(other, _)| is_newer(other)) {
-                prop_assert!(weight <= now.weights.get(other));
-            }
             prop_assert_eq!(after.policy, now.policy);
-            prop_assert_eq!(rolled_back.is_ok(), after.weights.get(&name) == 0);
-            // The remaining checks only hold if there is an earlier route and no newer release.
-            if without.is_none() || GROUPS.map(group).iter().any(is_newer) {
+            prop_assert_eq!(rolled_back.is_ok(), stored.group(&name).unwrap().rolled_back_by.is_some());
+            if !stored.is_deployed(&name) || now.weights.get(&name) == 0 {
+                prop_assert_eq!(&after.weights, &now.weights);
                 continue;
             }
             let since: Vec<_> = earlier.iter().rev().take_while(|route| route.weights.get(&name) > 0).collect();
@@ -238,9 +219,9 @@ proptest! {
     #[test]
     fn group_that_is_rolled_back_never_has_weight(
         moves in vec(prop_oneof![
-            3 => targets().prop_map(|target| shift(vec![to("s", target)], Change { retry: true, ..forced() })),
+            3 => targets().prop_map(|target| shift(vec![to("s", target)], Change { redeploy: true, ..forced() })),
             2 => prop::option::of(select(&GROUPS)).prop_map(|name| rollback("s", Undo::Group(name.map(group)))),
-            1 => Just(rollback("s", Undo::LastChange)),
+            1 => (1..40_u64).prop_map(|revision| rollback("s", Undo::Since(Revision(revision)))),
         ], 1..60),
     ) {
         let mut world = World::with(&GROUPS.map(|name| (name, 1)));

@@ -375,7 +375,8 @@ pub(crate) fn known(cluster: u64, revision: u64, pairs: &[(&str, u32)]) -> Known
         first_registration_at: None,
         rules: Default::default(),
         bucket_order: Vec::new(),
-        release_order: Vec::new(),
+        withdrawn: Vec::new(),
+        deploy: None,
         baseline: None,
         rolled_back: Vec::new(),
     }
@@ -425,7 +426,7 @@ fn reported_route_replaces_the_initial_route_and_its_history() {
     let restored = Registry::restore(world.registry.snapshot()).unwrap();
     assert_eq!(restored, world.registry);
     let (cause, _) = rollback_blocked(world.rollback().unwrap_err());
-    assert!(matches!(cause, RollbackBlocked::FirstRoute(_)), "{cause}");
+    assert!(matches!(cause, RollbackBlocked::NoDeploy(_)), "{cause}");
 }
 
 #[test]

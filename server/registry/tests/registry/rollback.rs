@@ -96,38 +96,19 @@ fn rollback_works_after_history_is_truncated() {
         message.contains(&format!("by ops at revision {revision}")),
         "{message}"
     );
-    let next = "To roll back v1 (leaving v0 100%): Rollback s v1";
-    assert!(message.contains(next), "{message}");
-    world.routed(&rollback("s", undo_group("v1"))).unwrap();
-    assert_eq!(world.weights("s"), "v0=10000");
 }
 
 #[test]
-fn return_to_an_older_release_is_not_undone() {
-    let mut world = World::with(&[("v1", 2), ("v2", 2)]);
-    world.shift(switch("v2")).unwrap();
-    world.shift(switch("v1")).unwrap();
-    let (cause, choices) = rollback_blocked(world.rejected(&rollback("s", Undo::Group(None))));
-    assert!(matches!(cause, RollbackBlocked::Returned { .. }), "{cause}");
-    assert_eq!(
-        choices,
-        ["To roll back v1 (leaving v2 100%, previously rolled back): ForceRollback s v1"]
-    );
+fn return_to_a_standby_release_is_not_undone() {
+    for target in [switch("v1"), weights(&[("v1", 5_000), ("v2", 5_000)])] {
+        let mut world = World::with(&[("v1", 2), ("v2", 2)]);
+        world.shift(switch("v2")).unwrap();
+        world.shift(target).unwrap();
 
-    // When both groups have weight, either one could be the bad release.
-    let mut world = World::with(&[("v1", 2), ("v2", 2)]);
-    world.shift(switch("v2")).unwrap();
-    world
-        .shift(weights(&[("v1", 5_000), ("v2", 5_000)]))
-        .unwrap();
-    let (_, choices) = rollback_blocked(world.rejected(&rollback("s", Undo::Group(None))));
-    assert_eq!(
-        choices,
-        [
-            "To roll back v1 (leaving v2 100%): ForceRollback s v1",
-            "To roll back v2 (leaving v1 100%): Rollback s v2"
-        ]
-    );
+        world.rejected(&rollback_all(&["s"], undo_group("v1"), forced()));
+        world.rollback().unwrap();
+        assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
+    }
 }
 
 #[test]
@@ -145,41 +126,21 @@ fn rolling_back_a_redeploy_restores_the_route_before_it() {
         roll_back(&mut world);
         assert_eq!(world.weights("s"), "v1=10000");
         world.shift(switch("v3")).unwrap();
-        world.retry(canary("v2", 1_000)).unwrap();
+        world.redeploy(canary("v2", 1_000)).unwrap();
         world.rollback().unwrap();
         assert_eq!(world.weights("s"), "v3=10000");
     }
 }
 
 #[test]
-fn rollback_marks_releases_that_already_lost_their_weight() {
-    let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
-    world
-        .shift(weights(&[("v1", 8_000), ("v2", 1_000), ("v3", 1_000)]))
-        .unwrap();
-    // v2 and v3 were deployed together, so a rollback covers both even if only one still has
-    // weight.
-    world
-        .shift(weights(&[("v1", 9_000), ("v3", 1_000)]))
-        .unwrap();
-    let mut shifted = World {
-        registry: world.registry.clone(),
-        ..World::default()
-    };
-    world.rollback().unwrap();
-    assert_eq!(world.weights("s"), "v1=10000");
+fn naming_the_rollback_target_is_an_error_that_suggests_the_deployed_release() {
+    for target in [switch("v2"), canary("v2", 2_500)] {
+        let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
+        world.shift(target).unwrap();
 
-    shifted.shift(weights(&[("v1", 10_000)])).unwrap();
-    shifted.rollback().unwrap();
-    assert_eq!(
-        shifted.groups("s"),
-        "v1:ACTIVE v2:ROLLED_BACK v3:ROLLED_BACK"
-    );
-    let message = unchanged(&mut shifted, Undo::Group(None));
-    assert!(
-        message.contains("v2, v3 already receives no traffic, following a shift by ops"),
-        "{message}"
-    );
+        let (_, choices) = rollback_blocked(world.rejected(&rollback("s", undo_group("v1"))));
+        assert_eq!(choices, ["To go back to v1 100%: Rollback s v2"]);
+    }
 }
 
 #[test]
@@ -194,7 +155,7 @@ fn rollback_redistributes_the_share_of_removed_groups() {
     let message = "group v1 is gone, so its previous 50% share goes to the other groups";
     assert_eq!(describe_notices(&routed.warnings), message);
 
-    world.retry(switch("v4")).unwrap();
+    world.redeploy(switch("v4")).unwrap();
     world.apply(&teardown("s", "v2", change())).unwrap();
     world.apply(&teardown("s", "v3", change())).unwrap();
     let (cause, choices) = rollback_blocked(world.rejected(&rollback("s", Undo::Group(None))));
@@ -202,7 +163,13 @@ fn rollback_redistributes_the_share_of_removed_groups() {
         matches!(cause, RollbackBlocked::GroupsGone { .. }),
         "{cause}"
     );
-    assert_eq!(choices, [""; 0]);
+    assert_eq!(
+        choices,
+        [
+            "To bring a release back, start its instances and run: Switch s ",
+            "Afterward, so that no rollback can return to v4: Teardown s v4"
+        ]
+    );
 }
 
 #[test]
@@ -213,17 +180,13 @@ fn restoring_a_route_without_ready_instances_requires_force() {
         let lease = world.lease("s", id);
         world.apply(&deregister(lease)).unwrap();
     }
-    for undo in [
-        Undo::Group(None),
-        Undo::LastChange,
-        Undo::Since(Revision(1)),
-    ] {
+    for undo in [Undo::Group(None), Undo::Since(Revision(1))] {
         let (cause, choices) = rollback_blocked(world.rejected(&rollback("s", undo)));
         assert!(
             matches!(cause, RollbackBlocked::NoneReady { .. }),
             "{cause}"
         );
-        assert_eq!(choices, ["To send all traffic to v3: Switch s v3"]);
+        assert_eq!(choices, ["To see the releases: Status s "]);
     }
     let routed = world.routed(&rollback_all(&["s"], Undo::Group(None), forced()));
     let warnings = routed.unwrap().warnings;
@@ -240,9 +203,9 @@ fn restoring_a_route_without_ready_instances_requires_force() {
 #[test]
 fn first_release_cannot_be_rolled_back() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
-    for undo in [Undo::Group(None), Undo::LastChange, undo_group("v1")] {
+    for undo in [Undo::Group(None), undo_group("v1")] {
         let (_, choices) = rollback_blocked(world.rejected(&rollback("s", undo)));
-        assert_eq!(choices, ["To send all traffic to v2: Switch s v2"]);
+        assert_eq!(choices, ["To see the releases: Status s "]);
     }
     let unknown = world.rejected(&rollback("s", undo_group("v9")));
     assert_eq!(
@@ -252,45 +215,14 @@ fn first_release_cannot_be_rolled_back() {
 }
 
 #[test]
-fn repeated_undo_walks_back_through_history() {
-    let mut world = World::with(&[("v1", 2), ("v2", 2), ("v3", 2)]);
-    world.shift(canary("v2", 1_000)).unwrap();
-    world.shift(switch("v2")).unwrap();
-    world.shift(switch("v3")).unwrap();
-    for expected in ["v2=10000", "v1=9000 v2=1000", "v1=10000"] {
-        let routed = world.step_back().unwrap();
-        assert_eq!(world.weights("s"), expected);
-        assert_eq!(routed.changes[0].kind, ChangeKind::Rollback);
-    }
-    rollback_blocked(world.rejected(&rollback("s", Undo::LastChange)));
-}
-
-#[test]
-fn undo_skips_rolled_back_changes() {
-    let mut world = World::with(&[("v1", 2), ("v2", 2), ("v3", 2)]);
-    world.shift(switch("v2")).unwrap();
-    world.rollback().unwrap();
-    world.shift(switch("v3")).unwrap();
-    world.step_back().unwrap();
-    assert_eq!(world.weights("s"), "v1=10000");
-    rollback_blocked(world.rejected(&rollback("s", Undo::LastChange)));
-}
-
-#[test]
-fn restored_revision_points_to_the_original_route() {
+fn history_records_the_restored_revision() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
-    let first = world.shift(switch("v2")).unwrap();
-    let routed = world.rollback().unwrap();
-    assert_eq!(routed.changes[0].restored, Some(Revision(1)));
-    let forward = rollback("s", Undo::Since(first.revision));
-    let forward = world.routed(&forward).unwrap();
-    assert_eq!(forward.changes[0].restored, Some(first.revision));
-    assert_eq!(world.weights("s"), "v2=10000");
+    let switched = world.shift(switch("v2")).unwrap().revision;
+    assert_eq!(world.rollback().unwrap().changes[0].restored, None);
 
-    // If the target revision is itself a rollback, `restored` points to the original route.
-    let again = rollback("s", Undo::Since(routed.revision));
-    let again = world.routed(&again).unwrap();
-    assert_eq!(again.changes[0].restored, Some(Revision(1)));
+    let forward = world.routed(&rollback("s", Undo::Since(switched))).unwrap();
+    assert_eq!(forward.changes[0].restored, Some(switched));
+    assert_eq!(world.weights("s"), "v2=10000");
 }
 
 #[test]
@@ -319,7 +251,7 @@ fn undo_reports_why_a_group_is_gone() {
         Rejection::GroupGone { reason, .. } => reason,
         other => panic!("{other}"),
     };
-    let step = rollback("s", Undo::LastChange);
+    let step = rollback("s", Undo::Since(Revision(1)));
     assert_eq!(reason(world.rejected(&step)), GoneReason::Retiring);
 
     let lease = world.lease("s", "v1-0");
@@ -349,7 +281,7 @@ fn several_services_roll_back_together_or_not_at_all() {
         .unwrap();
     let both = rollback_all(&["catalog", "cart"], Undo::Group(None), named("back"));
     let (cause, _) = rollback_blocked(world.rejected(&both));
-    assert_eq!(cause, RollbackBlocked::FirstRoute(service("cart")));
+    assert_eq!(cause, RollbackBlocked::NoDeploy(service("cart")));
     assert_eq!(world.weights("catalog"), "v2=10000");
 
     world
@@ -363,41 +295,4 @@ fn several_services_roll_back_together_or_not_at_all() {
     let replayed = world.routed(&both).unwrap();
     assert_eq!(replayed.effect, Effect::Replayed);
     assert_eq!(replayed.changes, routed.changes);
-}
-
-#[test]
-fn return_to_a_previously_rolled_back_release_is_not_undone() {
-    let mut world = World::with(&[("v1", 2), ("v2", 2)]);
-    world.shift(switch("v2")).unwrap();
-    world
-        .shift(weights(&[("v1", 1_000), ("v2", 9_000)]))
-        .unwrap();
-    world
-        .routed(&rollback_all(&["s"], undo_group("v1"), forced()))
-        .unwrap();
-    assert_eq!(world.weights("s"), "v2=10000");
-    world.retry(switch("v1")).unwrap();
-
-    let (cause, _) = rollback_blocked(world.rollback().unwrap_err());
-    assert!(
-        matches!(cause, RollbackBlocked::Returned { .. }),
-        "{cause:?}"
-    );
-    assert_eq!(world.weights("s"), "v1=10000");
-}
-
-#[test]
-fn undo_after_a_rollback_reverts_only_the_policy() {
-    let mut world = World::with(&[("v1", 2), ("v2", 2), ("v3", 2)]);
-    world.shift(switch("v2")).unwrap();
-    world.shift(switch("v1")).unwrap();
-    world.shift(canary("v3", 1_000)).unwrap();
-    world.apply(&policy("s", full_policy())).unwrap();
-    world.rollback().unwrap();
-    assert_eq!(world.weights("s"), "v1=10000");
-
-    world.step_back().unwrap();
-    assert_eq!(world.weights("s"), "v1=10000");
-    let route = &world.registry.view(&service("s")).unwrap().route;
-    assert_eq!(route.policy, RoutePolicy::default());
 }

@@ -7,7 +7,7 @@ use trimtab_registry::command::{
     UpdateRollout,
 };
 use trimtab_registry::outcome::{Effect, Outcome};
-use trimtab_registry::rejection::{Rejection, RejectionKind, RolloutRejection};
+use trimtab_registry::rejection::RejectionKind;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, Cause, Finding, Move, Plan, Rollout, State};
 use trimtab_registry::route::Weights;
@@ -25,7 +25,7 @@ pub(crate) fn start_request(canaries: &[(&str, &str)]) -> StartRollout {
     StartRollout {
         canaries: canaries.collect(),
         plan: Plan::default(),
-        replace: false,
+        restart: false,
         change: change(),
     }
 }
@@ -230,30 +230,16 @@ fn rollback_to_a_control_without_ready_instances_needs_force() {
 }
 
 #[test]
-fn second_start_joins_the_same_group_and_replaces_another_only_if_asked() {
+fn second_start_joins_the_same_group_and_replaces_another() {
     let mut world = World::rolling_out();
     world.apply_move(Move::Advance);
     let first = world.rollout();
     let joined = world.apply(&start(&[("s", "v2")])).unwrap();
     assert!(matches!(joined, Outcome::Rollout { joined: true, rollout, .. } if rollout == first));
-    let rejection = world.rejected(&start(&[("s", "v3")]));
-    assert!(
-        matches!(
-            rejection,
-            Rejection::Rollout(RolloutRejection::Other { .. })
-        ),
-        "{rejection}"
-    );
 
-    let replacing = |name| StartRollout {
-        replace: true,
-        ..start_request(&[("s", name)])
-    };
     // Rolling back v2 would give v1 all traffic, leaving nothing to roll out.
-    world.rejected(&Command::StartRollout(replacing("v1")));
-    world
-        .apply(&Command::StartRollout(replacing("v3")))
-        .unwrap();
+    world.rejected(&start(&[("s", "v1")]));
+    world.apply(&start(&[("s", "v3")])).unwrap();
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK v3:DARK");
     let replaced = world.registry.rollouts().get(first.id).unwrap();
     assert_eq!(replaced.state, State::RolledBack);
@@ -271,9 +257,9 @@ fn start_joins_a_completed_rollout_only_while_its_group_has_all_traffic() {
     world.rejected(&update_rollout(Action::Abort));
 
     let stale = world.rejected(&start(&[("s", "v2")]));
-    assert_eq!(stale.overrides(), ["retry"]);
+    assert_eq!(stale.overrides(), ["redeploy"]);
     let retry = StartRollout {
-        change: retried(),
+        change: redeployed(),
         ..start_request(&[("s", "v2")])
     };
     world.apply(&Command::StartRollout(retry)).unwrap();
@@ -281,13 +267,13 @@ fn start_joins_a_completed_rollout_only_while_its_group_has_all_traffic() {
 }
 
 #[test]
-fn group_that_was_rolled_back_needs_a_retry() {
+fn group_that_was_rolled_back_needs_redeploy() {
     let mut world = World::rolling_out();
     world.apply_move(Move::RollBack);
     let rejection = world.rejected(&start(&[("s", "v2")])).to_string();
     assert!(rejection.contains("(a reason)"), "{rejection}");
     let request = StartRollout {
-        change: retried(),
+        change: redeployed(),
         ..start_request(&[("s", "v2")])
     };
     world.apply(&Command::StartRollout(request)).unwrap();
@@ -378,7 +364,7 @@ fn invalid_plans_are_rejected() {
 fn live_and_finished_rollouts_are_bounded() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let retry = Command::StartRollout(StartRollout {
-        change: retried(),
+        change: redeployed(),
         ..start_request(&[("s", "v2")])
     });
     for _ in 0..12 {
@@ -411,7 +397,8 @@ fn deploy_is_still_guarded_after_the_registry_loses_its_data() {
         rules: Default::default(),
         bucket_order: Vec::new(),
         rolled_back: Vec::new(),
-        release_order: vec![group("v1"), group("v2")],
+        withdrawn: Vec::new(),
+        deploy: None,
         baseline: None,
     };
     let mut world = World::with(&[]);

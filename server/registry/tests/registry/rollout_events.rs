@@ -109,6 +109,8 @@ fn switch_to_another_group_takes_a_live_rollout_over() {
 fn abort_says_that_a_replaced_canary_stays_a_standby_group() {
     let mut world = two_services();
     world.add_instances("s", "v3", 4);
+    world.shift(switch("v3")).unwrap_err();
+    world.apply(&update_rollout(Action::PromoteAll)).unwrap();
     world.shift(switch("v3")).unwrap();
     let Ok(Outcome::Rollout { routed, .. }) = world.apply(&abort_v2()) else {
         panic!("the abort was rejected");
@@ -123,7 +125,7 @@ fn abort_says_that_a_replaced_canary_stays_a_standby_group() {
 fn rollback_of_the_last_step_takes_the_rollout_over() {
     let mut world = World::rolling_out();
     world.apply_move(Move::Advance);
-    let warnings = describe_notices(&world.step_back().unwrap().warnings);
+    let warnings = describe_notices(&world.restore_previous_route().unwrap().warnings);
     assert!(
         warnings.contains("is no longer being analyzed"),
         "{warnings}"
@@ -139,7 +141,6 @@ fn rollout_blocks_forced_shifts_and_teardowns_but_allows_policy_changes() {
     let targets = [
         switch("v2"),
         canary("v2", 5_000),
-        canary("v3", 100),
         weights(&[("v1", 10_000)]),
     ];
     let shifts = targets.map(|target| shift(vec![to("s", target)], forced()));
@@ -209,7 +210,7 @@ fn scheduled_teardown_is_canceled_when_the_control_regains_traffic() {
     world.apply(&Command::StartRollout(request)).unwrap();
     world.apply(&update_rollout(Action::PromoteAll)).unwrap();
     assert!(world.rollout().awaits_teardown);
-    world.retry(canary("v1", 100)).unwrap();
+    world.redeploy(canary("v1", 100)).unwrap();
     assert_eq!(world.registry.rollouts().open().len(), 0);
 }
 
@@ -288,7 +289,7 @@ fn restore_from_a_backup_pauses_live_rollouts() {
 }
 
 #[test]
-fn rolling_back_the_control_onto_the_canary_requires_force() {
+fn rolling_back_the_control_onto_the_canary_is_rejected_even_with_force() {
     let mut world = World::with(&[("v0", 1), ("v1", 1), ("v2", 1)]);
     world.shift(switch("v1")).unwrap();
     world.apply(&teardown("s", "v0", change())).unwrap();
@@ -296,14 +297,10 @@ fn rolling_back_the_control_onto_the_canary_requires_force() {
     let undo = || Undo::Group(Some(group("v1")));
     let (cause, _) = rollback_blocked(world.rejected(&rollback("s", undo())));
     assert!(
-        matches!(&cause, RollbackBlocked::NewerRelease { group, .. }
-            if group.as_str() == "v2"),
+        matches!(&cause, RollbackBlocked::NotDeployed { deployed, .. } if deployed.as_str() == "v2"),
         "{cause}"
     );
-    world
-        .apply(&rollback_all(&["s"], undo(), forced()))
-        .unwrap();
-    assert_eq!(world.summary(), "taken over: v2=10000");
+    world.rejected(&rollback_all(&["s"], undo(), forced()));
 }
 
 #[test]
@@ -326,7 +323,7 @@ fn replace_restarts_the_same_group_only_if_the_plan_differs() {
     let mut world = World::rolling_out();
     world.apply_move(Move::Advance);
     let mut request = StartRollout {
-        replace: true,
+        restart: true,
         ..start_request(&[("s", "v2")])
     };
     world

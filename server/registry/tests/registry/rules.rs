@@ -118,8 +118,9 @@ fn rules_are_part_of_the_route_and_survive_weight_changes() {
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:DARK v3:DARK");
     world.shift(switch("v2")).unwrap();
     assert_eq!(world.rules(), "v2 v3");
-    world.step_back().unwrap();
-    world.step_back().unwrap();
+    world
+        .apply(&rollback("s", Undo::Since(repeated.revision)))
+        .unwrap();
     assert_eq!(world.rules(), "v3");
     let view = world.registry.view(&service("s")).unwrap();
     assert!(view.for_group(&group("v1")).unwrap().route.rules.is_empty());
@@ -159,24 +160,22 @@ fn rollback_removes_the_rules_of_a_group_with_or_without_weight() {
     let rejected = world.rejected(&set_rules("s", &["v1", "v2"], forced()));
     assert!(matches!(rejected, Rejection::RolledBack { .. }));
     world
-        .apply(&set_rules("s", &["v1", "v2"], retried()))
+        .apply(&set_rules("s", &["v1", "v2"], redeployed()))
         .unwrap();
-    world.retry(switch("v2")).unwrap();
-    world.apply(&roll_back("v1")).unwrap();
+    world.redeploy(switch("v2")).unwrap();
+    world.rejected(&roll_back("v1"));
     assert_eq!(world.groups("s"), "v1:STANDBY v2:ACTIVE v3:ROLLED_BACK");
-    assert_eq!(world.rules(), "v2");
+    assert_eq!(world.rules(), "v1 v2");
 }
 
 #[test]
-fn rollback_is_ambiguous_when_a_rule_targets_a_dark_group() {
+fn rule_for_a_dark_group_is_not_a_deploy() {
     let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
     world.shift(switch("v2")).unwrap();
     world.apply(&set_rules("s", &["v3"], change())).unwrap();
-    let rejected = world.rejected(&rollback("s", Undo::Group(None)));
-    let rejected = describe_notices(&[(&rejected).into()]);
-    for command in ["Rollback s v3", "Rollback s v2"] {
-        assert!(rejected.contains(command), "{rejected}");
-    }
+    world.rollback().unwrap();
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK v3:DARK");
+    assert_eq!(world.rules(), "v3");
 }
 
 #[test]
@@ -197,9 +196,6 @@ fn restored_route_has_no_rule_to_a_group_that_was_rolled_back_or_torn_down() {
                 .contains("was not restored")
         );
         assert_eq!(world.rules(), "v3");
-        // The only change left to undo is the one that added the v3 rule.
-        world.step_back().unwrap();
-        assert_eq!(world.rules(), "");
     }
 }
 

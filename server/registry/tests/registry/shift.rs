@@ -160,7 +160,7 @@ fn switch_requires_the_current_serving_capacity() {
     assert_eq!(
         rejection.to_string(),
         "s v2 is not ready for 100% of traffic: 4 of 4 instances are ready (capacity 400), but \
-         it needs a capacity of 500 (the current serving capacity is 500). Start more instances"
+         it needs a capacity of 500 (the service had 500 before this deploy). Start more instances"
     );
     let numbers = too_few(rejection);
     assert_eq!((numbers.ready, numbers.ready_capacity), (4, 400));
@@ -421,7 +421,7 @@ fn history_is_bounded() {
         let name = if i % 2 == 0 { "v2" } else { "v1" };
         let change = Change {
             at: Timestamp::from_millis(i),
-            ..change()
+            ..redeployed()
         };
         world
             .apply(&shift(vec![to("s", switch(name))], change))

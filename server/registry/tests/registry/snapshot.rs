@@ -135,7 +135,7 @@ fn snapshot_does_not_change_with_the_registry() {
         bytes
     };
     let before = encode(&snapshot);
-    world.retry(canary("v2", 2_000)).unwrap();
+    world.redeploy(canary("v2", 2_000)).unwrap();
     world.register("new", "v1", "a");
     assert_eq!(encode(&snapshot), before);
     assert_ne!(encode(&world.registry.snapshot()), before);

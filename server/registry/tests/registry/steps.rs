@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use trimtab_registry::command::{
     Adjustment, Change, Command, ExpireLeases, Expiry, RollbackTarget, Share, StartRollout, Target,
-    Teardown,
+    Teardown, TeardownTarget,
 };
 use trimtab_registry::instance::{DeclaredStatus, InstanceSpec, LeaseKey, Status};
 use trimtab_registry::name::Address;
@@ -87,7 +87,6 @@ pub(crate) enum Step {
 #[derive(Clone, Debug)]
 pub(crate) enum UndoSpec {
     Group(Option<&'static str>),
-    LastChange,
     /// Undoes everything after the nth history entry, where 0 is the newest.
     After(usize),
 }
@@ -121,9 +120,9 @@ fn statuses() -> impl Strategy<Value = DeclaredStatus> {
 
 fn changes() -> impl Strategy<Value = Change> {
     let ids = prop_oneof![8 => Just(""), 1 => Just("one"), 1 => Just("two")];
-    (prop::bool::weighted(0.3), any::<bool>(), ids).prop_map(|(force, retry, id)| Change {
+    (prop::bool::weighted(0.3), any::<bool>(), ids).prop_map(|(force, redeploy, id)| Change {
         force,
-        retry,
+        redeploy,
         ..named(id)
     })
 }
@@ -151,11 +150,10 @@ pub(crate) fn targets() -> impl Strategy<Value = Target> {
     prop_oneof![
         any_weights().prop_map(Target::Weights),
         select(&GROUPS).prop_map(switch),
-        (select(&GROUPS), shares(), any::<bool>()).prop_map(|(name, share, replace)| {
+        (select(&GROUPS), shares()).prop_map(|(name, share)| {
             Target::Canary {
                 group: group(name),
                 share,
-                replace,
             }
         }),
         Just(Target::Keep),
@@ -225,7 +223,6 @@ pub(crate) fn steps() -> impl Strategy<Value = Step> {
     let undo = prop_oneof![
         2 => Just(UndoSpec::Group(None)),
         1 => select(&GROUPS).prop_map(|name| UndoSpec::Group(Some(name))),
-        1 => Just(UndoSpec::LastChange),
         1 => (0..6usize).prop_map(UndoSpec::After),
     ];
     let rollback =
@@ -314,15 +311,15 @@ fn rollout_steps() -> impl Strategy<Value = Step> {
     ];
     prop_oneof![
         (services(), select(&GROUPS), any::<bool>(), changes()).prop_map(
-            |(service_name, name, replace, change)| Step::StartRollout(
+            |(service_name, name, restart, change)| Step::StartRollout(
                 service_name,
                 name,
-                replace,
+                restart,
                 change
             )
         ),
         (select(&SERVICES), select(&GROUPS), any::<bool>())
-            .prop_map(|(service_name, name, replace)| Step::Bake(service_name, name, replace)),
+            .prop_map(|(service_name, name, restart)| Step::Bake(service_name, name, restart)),
         (select(&SERVICES), select(&GROUPS), changes()).prop_map(|(service_name, name, change)| {
             Step::TeardownReplacedBy(service_name, name, change)
         }),
@@ -425,7 +422,6 @@ impl Step {
                         service: service(service_name),
                         undo: match undo {
                             UndoSpec::Group(name) => Undo::Group(name.map(group)),
-                            UndoSpec::LastChange => Undo::LastChange,
                             UndoSpec::After(n) => Undo::Since(nth(n).unwrap_or(Revision(9_999))),
                         },
                         expected: None,
@@ -437,7 +433,7 @@ impl Step {
             Step::Rules(service_name, groups, change) => set_rules(service_name, &groups, change),
             Step::Teardown(service_name, name, change) => teardown(service_name, name, change),
             Step::Adjust(service_name, id, adjustment) => adjust(service_name, id, adjustment),
-            Step::StartRollout(service_name, name, replace, change) => {
+            Step::StartRollout(service_name, name, restart, change) => {
                 let canaries: Vec<_> = service_name
                     .into_iter()
                     .map(|service_name| (service_name, name))
@@ -448,23 +444,22 @@ impl Step {
                 };
                 Command::StartRollout(StartRollout {
                     plan,
-                    replace,
+                    restart,
                     change,
                     ..start_request(&canaries)
                 })
             }
-            Step::Bake(service_name, name, replace) => Command::StartRollout(StartRollout {
+            Step::Bake(service_name, name, restart) => Command::StartRollout(StartRollout {
                 plan: Plan {
                     is_bake: true,
                     ..Plan::default()
                 },
-                replace,
+                restart,
                 ..start_request(&[(service_name, name)])
             }),
             Step::TeardownReplacedBy(service_name, name, change) => Command::Teardown(Teardown {
                 service: service(service_name),
-                group: group(name),
-                predecessors: true,
+                target: TeardownTarget::ReplacedBy(group(name)),
                 end_streams_after: Duration::ZERO,
                 expected: None,
                 change,

@@ -132,7 +132,7 @@ fn removed_service_can_be_registered_again() {
     assert_eq!(world.weights("s"), "v2=10000");
     assert_eq!(world.groups("s"), "v1:RETIRING v2:ACTIVE");
     let (cause, _) = rollback_blocked(world.rejected(&rollback("s", Undo::Group(None))));
-    assert_eq!(cause, RollbackBlocked::FirstRoute(service("s")));
+    assert_eq!(cause, RollbackBlocked::NoDeploy(service("s")));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, ExpireLeases, Forget, Register,
     RegisterBatch, Revoke, Rollback, RollbackTarget, ServiceShift, SetStatus, Share, Shift, Target,
-    Teardown,
+    Teardown, TeardownTarget,
 };
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{
@@ -124,17 +124,19 @@ impl World {
         self.routed(&shift(vec![to("s", target)], change()))
     }
 
-    pub(crate) fn retry(&mut self, target: Target) -> Result<RouteUpdate, Rejection> {
-        self.routed(&shift(vec![to("s", target)], retried()))
+    pub(crate) fn redeploy(&mut self, target: Target) -> Result<RouteUpdate, Rejection> {
+        self.routed(&shift(vec![to("s", target)], redeployed()))
     }
 
     pub(crate) fn rollback(&mut self) -> Result<RouteUpdate, Rejection> {
         self.routed(&rollback("s", Undo::Group(None)))
     }
 
-    /// Rolls back only the last change.
-    pub(crate) fn step_back(&mut self) -> Result<RouteUpdate, Rejection> {
-        self.routed(&rollback("s", Undo::LastChange))
+    /// Restores the route from before the last change.
+    pub(crate) fn restore_previous_route(&mut self) -> Result<RouteUpdate, Rejection> {
+        let stored = self.registry.service(&service("s")).unwrap();
+        let previous = stored.history().nth(1).unwrap().revision;
+        self.routed(&rollback("s", Undo::Since(previous)))
     }
 
     pub(crate) fn routed(&mut self, command: &Command) -> Result<RouteUpdate, Rejection> {
@@ -174,6 +176,7 @@ pub(crate) fn assert_same_except_view(old: &Service, new: &Service) {
     assert_eq!(old.name(), new.name());
     assert_eq!(old.route(), new.route());
     assert_eq!(old.route_revision(), new.route_revision());
+    assert_eq!(old.deploy(), new.deploy());
     assert!(old.groups().eq(new.groups()));
     assert!(old.instances().eq(new.instances()));
     assert!(old.history().eq(new.history()));
@@ -232,9 +235,9 @@ pub(crate) fn forced() -> Change {
     }
 }
 
-pub(crate) fn retried() -> Change {
+pub(crate) fn redeployed() -> Change {
     Change {
-        retry: true,
+        redeploy: true,
         ..change()
     }
 }
@@ -359,7 +362,6 @@ pub(crate) fn canary(name: &str, basis_points: u32) -> Target {
     Target::Canary {
         group: group(name),
         share: Share::BasisPoints(BasisPoints::new(basis_points).unwrap()),
-        replace: false,
     }
 }
 
@@ -367,7 +369,6 @@ pub(crate) fn even(name: &str) -> Target {
     Target::Canary {
         group: group(name),
         share: Share::Even,
-        replace: false,
     }
 }
 
@@ -418,8 +419,7 @@ pub(crate) fn rollback_all(service_name: &[&str], undo: Undo, change: Change) ->
 pub(crate) fn teardown(service_name: &str, name: &str, change: Change) -> Command {
     Command::Teardown(Teardown {
         service: service(service_name),
-        group: group(name),
-        predecessors: false,
+        target: TeardownTarget::Group(group(name)),
         end_streams_after: Duration::ZERO,
         expected: None,
         change,

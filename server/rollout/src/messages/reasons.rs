@@ -34,7 +34,7 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
         Clause::MayBeWarmingUp => "waiting in case the canary is still warming up".into(),
         Clause::BaselineRequired => String::from(
             "there is no baseline from the previous release, which a bake above 50% requires. To \
-             continue without one, bake again with --replace --if-no-data continue",
+             continue without one, bake again with --restart --if-no-data continue",
         ),
         Clause::AwaitingCallers => "polling callers haven't picked up the new weights yet".into(),
         Clause::AwaitingCheck(share) => format!(

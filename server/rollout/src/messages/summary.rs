@@ -2,7 +2,7 @@
 
 use trimtab_proto::v1::{CanaryAnalysis, SignalResult, SignalVerdict};
 use trimtab_registry::plural::pluralize;
-use trimtab_registry::rollout::{IfNoData, Rollout};
+use trimtab_registry::rollout::{Cause, Finding, IfNoData, Rollout};
 
 use crate::analysis::Analysis;
 use crate::checkpoint::service_skip_reason;
@@ -10,13 +10,16 @@ use crate::signals::options::signals_for;
 use crate::signals::{ERROR_RATE, RESPONSES, Signal};
 
 /// Lists the signals that every service passed during the bake, followed by any caveats.
-pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> String {
+pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> Finding {
     let bakes: Option<Vec<_>> = services
         .iter()
         .map(|service| service.bake.as_ref())
         .collect();
     let Some(bakes) = bakes else {
-        return "an operator ended the bake early, so there is no verdict".to_owned();
+        return Finding::new(
+            Cause::NoData,
+            "an operator ended the bake early, so there is no verdict",
+        );
     };
 
     let has_passed = |signal: &&Signal| {
@@ -87,7 +90,7 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
 
     // Several services can produce the same sentence.
     sentences.dedup();
-    sentences.join(". ")
+    conclusion(has_analyzed_requests, &sentences)
 }
 
 /// Returns whether to list a signal under "No data", because at least one service skipped it.
@@ -127,7 +130,7 @@ fn signal_results<'a>(
 }
 
 /// Summarizes a bake that only compared the service with its baseline.
-pub(crate) fn describe_whole_service(services: &[Analysis]) -> String {
+pub(crate) fn describe_whole_service(services: &[Analysis]) -> Finding {
     let sentences = services.iter().map(|Analysis { verdict, .. }| {
         match (service_skip_reason(verdict), verdict.canary_requests) {
             (Some(reason), _) => format!("traffic was NOT analyzed: {reason}"),
@@ -139,7 +142,20 @@ pub(crate) fn describe_whole_service(services: &[Analysis]) -> String {
             ),
         }
     });
-    sentences.collect::<Vec<_>>().join(". ")
+
+    let has_analyzed_requests = services.iter().all(|Analysis { verdict, .. }| {
+        service_skip_reason(verdict).is_none() && verdict.canary_requests > 0
+    });
+    conclusion(has_analyzed_requests, &sentences.collect::<Vec<_>>())
+}
+
+fn conclusion(has_analyzed_requests: bool, sentences: &[String]) -> Finding {
+    let cause = if has_analyzed_requests {
+        Cause::None
+    } else {
+        Cause::NoData
+    };
+    Finding::new(cause, sentences.join(". "))
 }
 
 /// Formats signal names as a list, such as "error-rate, latency and response-size".

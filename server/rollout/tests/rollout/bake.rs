@@ -16,7 +16,7 @@ fn with_canary(percent: u32, release: Release) -> World {
         canary: release,
         ..World::with_history(4, HEALTHY)
     };
-    world.log.shift("s", canary("v2", percent, false));
+    world.log.shift("s", canary("v2", percent));
     world
 }
 
@@ -64,7 +64,7 @@ fn forecast(world: &World) -> Forecast {
 fn healthy_release_passes_on_time_at_any_share() {
     let mut world = with_canary(1, HEALTHY);
     for percent in [1, 5, 40, 75, 100] {
-        world.log.shift("s", canary("v2", percent, false));
+        world.log.shift("s", canary("v2", percent));
         let began = world.seconds;
 
         assert_eq!(bake(&mut world), format!("passed at {percent}00"));
@@ -133,7 +133,7 @@ fn scaled_down_release_gets_no_more_traffic_than_it_can_take() {
 #[test]
 fn hotfix_ships_while_the_old_release_fails() {
     let mut world = World::with_history(4, failing(0.3));
-    world.log.shift("s", canary("v2", 25, false));
+    world.log.shift("s", canary("v2", 25));
 
     pass_and_switch(&mut world);
     assert_eq!(bake(&mut world), "passed at 10000");
@@ -150,7 +150,7 @@ fn shared_outage_only_delays_a_healthy_release() {
         assert!(weight(&world) < 100 * percent);
 
         // A re-run must not undo the step back.
-        world.log.shift("s", canary("v2", percent, false));
+        world.log.shift("s", canary("v2", percent));
         assert!(weight(&world) < 100 * percent);
 
         world.shared_failures = |_| 0.0;
@@ -266,14 +266,14 @@ fn report_only_holds_and_blocks_the_switch_even_after_a_shift() {
 
     let lower = [("v1", 9_500), ("v2", 500)].map(|(name, weight)| (name.parse().unwrap(), weight));
     for away in [
-        canary("v2", 25, false),
+        canary("v2", 25),
         Target::Weights(Weights::new(lower).unwrap()),
     ] {
         world.log.shift("s", away);
         let switched = world.log.try_shift("s", switch_to("v2"), Change::default());
         assert!(matches!(
             switched,
-            Err(Rejection::Deploy(DeployRejection::BakeNotPassed { .. }))
+            Err(Rejection::Deploy(DeployRejection::NotPassed { .. }))
         ));
     }
     assert_eq!(world.log.rollout().state, State::TakenOver);
@@ -338,11 +338,11 @@ fn script_does_not_override_an_operator_who_moved_traffic_away() {
     bake(&mut world);
     world.log.shift("s", switch_to("v1"));
 
-    for line in [switch_to("v2"), canary("v2", 25, false)] {
+    for line in [switch_to("v2"), canary("v2", 25)] {
         let rejection = world
             .log
             .try_shift("s", line, Change::default())
             .unwrap_err();
-        assert_eq!(rejection.overrides(), ["retry"]);
+        assert_eq!(rejection.overrides(), ["redeploy"]);
     }
 }

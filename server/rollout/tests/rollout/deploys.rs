@@ -1,30 +1,37 @@
 //! Generates a team's deploy history, and runs it through the real registry and canary analysis.
 //!
 //! Builds are good or bad and may reuse a name. Jobs run the README's script concurrently, and are
-//! canceled and re-run at any line. Instances and the registry restart.
+//! canceled and re-run at any line. An operator intervenes and follows our advice, and instances
+//! and the registry restart.
 
 mod job;
+mod operator;
 mod team;
 
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
+use trimtab_registry::deploy::Deploy;
 use trimtab_registry::group::GroupState;
 use trimtab_registry::rollout::State;
 
-use self::job::{Flags, Job, Line};
+use self::job::{Job, Line};
+use self::operator::Intervention;
 use self::team::{Build, Team};
+use crate::registry::rollback;
 
 const NAMES: [&str; 4] = ["blue", "green", "v3", "v4"];
 
 #[derive(Clone, Debug)]
 enum Event {
-    /// Installs a build under an idle name, and starts its job.
-    Deploy(&'static str, Build, Flags),
+    /// Installs a build under an idle name, and starts its job with or without `--redeploy`.
+    Deploy(&'static str, Build, bool),
     /// Runs some lines of a job. If it stops within a bake, the bake keeps running.
     Run(Index, usize),
     Cancel(Index),
     /// Starts an earlier job again from the top, whether or not it has exited.
     Rerun(Index),
+    Intervene(Intervention),
+    FollowAdvice(Index),
     Wait(u32),
     /// Restarts one instance, or revives it after a teardown.
     RestartInstance(&'static str),
@@ -33,9 +40,16 @@ enum Event {
 
 fn events() -> impl Strategy<Value = Event> {
     let build = select(&[Build::Good, Build::Good, Build::Bad, Build::BadAfterSwitch]);
-    let flags = any::<(bool, bool)>().prop_map(|(replace, retry)| Flags { replace, retry });
+    let name = || select(&NAMES);
+    let intervention = prop_oneof![
+        proptest::option::of(name()).prop_map(Intervention::Rollback),
+        name().prop_map(Intervention::Switch),
+        (name(), name()).prop_map(|(first, second)| Intervention::Shift(first, second)),
+    ];
     prop_oneof![
-        3 => (select(&NAMES), build, flags).prop_map(|(name, build, flags)| Event::Deploy(name, build, flags)),
+        4 => (name(), build, any::<bool>()).prop_map(|(name, build, redeploy)| Event::Deploy(name, build, redeploy)),
+        4 => intervention.prop_map(Event::Intervene),
+        2 => any::<Index>().prop_map(Event::FollowAdvice),
         8 => (any::<Index>(), 1..8_usize).prop_map(|(job, lines)| Event::Run(job, lines)),
         1 => any::<Index>().prop_map(Event::Cancel),
         3 => any::<Index>().prop_map(Event::Rerun),
@@ -47,7 +61,7 @@ fn events() -> impl Strategy<Value = Event> {
 
 fn run_history(events: &[Event]) {
     let mut team = Team::new("blue");
-    let mut jobs = vec![Job::new("blue", Flags::default())];
+    let mut jobs = vec![Job::new("blue", false)];
 
     for event in events {
         let mut running: Vec<_> = jobs.iter_mut().filter(|job| job.is_running()).collect();
@@ -55,48 +69,53 @@ fn run_history(events: &[Event]) {
             Event::Run(..) | Event::Cancel(_) if running.is_empty() => {}
             Event::Run(job, lines) => job.get_mut(&mut running).run(&mut team, *lines),
             Event::Cancel(job) => job.get_mut(&mut running).line = Line::Failed,
-            Event::Deploy(name, build, flags) => {
+            Event::Deploy(name, build, redeploy) => {
                 // A name isn't reused while a job for its previous build is still running.
                 if team.is_idle(name) && running.iter().all(|job| job.group != *name) {
                     team.install(name, *build);
-                    jobs.push(Job::new(name, *flags));
+                    jobs.push(Job::new(name, *redeploy));
                 }
             }
-            Event::Rerun(job) => jobs.push(Job::new(job.get(&jobs).group, Flags::default())),
+            Event::Rerun(job) => jobs.push(Job::new(job.get(&jobs).group, false)),
+            Event::Intervene(intervention) => {
+                team.apply(&intervention.command());
+            }
+            Event::FollowAdvice(choice) => team.follow_advice(*choice),
             Event::Wait(intervals) => team.wait(*intervals),
             Event::RestartInstance(name) => team.restart_instance(name),
             Event::RestartRegistry => team.restart_registry(),
         }
     }
 
-    // Whatever state that history left behind, the team can still ship.
+    // Whatever state that history left behind, the team can still ship. At worst, it has to roll
+    // back a release whose bake was interrupted.
     team.finish_bake();
-    let flags = Flags {
-        replace: true,
-        retry: false,
-    };
+    if team.service().deploy().is_some_and(Deploy::awaits_verdict) {
+        team.apply(&rollback(None));
+    }
+
     assert_eq!(
-        deploy(&mut team, "final", Build::Good, flags),
+        deploy(&mut team, "final", Build::Good, false),
         Line::Succeeded
     );
 }
 
-fn run_script(team: &mut Team, name: &'static str, flags: Flags) -> Line {
-    let mut job = Job::new(name, flags);
+fn run_script(team: &mut Team, name: &'static str, redeploy: bool) -> Line {
+    let mut job = Job::new(name, redeploy);
     job.run(team, 7);
     job.line
 }
 
-fn deploy(team: &mut Team, name: &'static str, build: Build, flags: Flags) -> Line {
+fn deploy(team: &mut Team, name: &'static str, build: Build, redeploy: bool) -> Line {
     team.install(name, build);
-    run_script(team, name, flags)
+    run_script(team, name, redeploy)
 }
 
 /// Returns a team whose job for green was canceled after `lines` lines.
 fn canceled_after(lines: usize) -> Team {
     let mut team = Team::new("blue");
     team.install("green", Build::Good);
-    Job::new("green", Flags::default()).run(&mut team, lines);
+    Job::new("green", false).run(&mut team, lines);
     team
 }
 
@@ -113,7 +132,7 @@ fn rerun_finishes_a_job_canceled_at_any_line() {
     for lines in 0..=7 {
         let mut team = canceled_after(lines);
         assert_eq!(
-            run_script(&mut team, "green", Flags::default()),
+            run_script(&mut team, "green", false),
             Line::Succeeded,
             "{lines}"
         );
@@ -125,61 +144,53 @@ fn rerun_finishes_a_job_canceled_at_any_line() {
 #[test]
 fn first_deploy_succeeds_without_analysis() {
     let mut team = Team::new("blue");
-    assert_eq!(
-        run_script(&mut team, "blue", Flags::default()),
-        Line::Succeeded
-    );
+    assert_eq!(run_script(&mut team, "blue", false), Line::Succeeded);
     assert_eq!(team.log.rollout().state, State::NotAnalyzed);
 }
 
 #[test]
-fn second_canary_needs_replace() {
-    for (lines, green) in [
-        (1, Some(GroupState::RolledBack)),
-        (2, Some(GroupState::RolledBack)),
-        (5, Some(GroupState::Active)),
-    ] {
+fn next_commit_replaces_a_canceled_canary_and_cleans_up() {
+    for lines in 1..=3 {
         let mut team = canceled_after(lines);
-        assert_eq!(
-            deploy(&mut team, "v3", Build::Good, Flags::default()),
-            Line::Failed
-        );
-
-        Job::new(
-            "v3",
-            Flags {
-                replace: true,
-                retry: false,
-            },
-        )
-        .run(&mut team, 2);
-        assert_eq!(team.state("green"), green);
-        assert_eq!(team.log.rollout().canaries[0].controls.len(), 1);
+        assert_eq!(deploy(&mut team, "v3", Build::Good, false), Line::Succeeded);
+        assert_eq!([team.state("blue"), team.state("green")], [None, None]);
     }
 }
 
 #[test]
-fn stale_job_needs_retry_until_every_process_is_new() {
+fn next_commit_waits_for_the_second_bake() {
+    let mut team = canceled_after(5);
+    assert_eq!(deploy(&mut team, "v3", Build::Good, false), Line::Failed);
+    assert_eq!(team.weight("v3"), 0);
+
+    team.finish_bake();
+    assert_eq!(run_script(&mut team, "v3", false), Line::Succeeded);
+}
+
+#[test]
+fn previous_job_can_be_rerun_after_a_rollback() {
+    let mut team = Team::new("blue");
+    assert_eq!(deploy(&mut team, "green", Build::Bad, false), Line::Failed);
+
+    assert_eq!(run_script(&mut team, "blue", false), Line::Succeeded);
+    assert_eq!(team.state("green"), None);
+}
+
+#[test]
+fn standby_name_needs_redeploy() {
     let mut team = canceled_after(6);
     team.restart_instance("blue");
-    assert_eq!(
-        run_script(&mut team, "blue", Flags::default()),
-        Line::Failed
-    );
+    assert_eq!(run_script(&mut team, "blue", false), Line::Failed);
     assert_eq!(team.state("blue"), Some(GroupState::Standby));
 
-    let retry = Flags {
-        replace: false,
-        retry: true,
-    };
-    assert_eq!(run_script(&mut team, "blue", retry), Line::Succeeded);
+    assert_eq!(run_script(&mut team, "blue", true), Line::Succeeded);
 }
 
 #[test]
 fn bad_build_under_a_reused_name_is_rolled_back() {
     for build in [Build::Bad, Build::BadAfterSwitch] {
         let mut team = canceled_after(6);
-        deploy(&mut team, "blue", build, Flags::default());
+        deploy(&mut team, "blue", build, true);
         assert_eq!(team.state("blue"), Some(GroupState::RolledBack));
     }
 }
@@ -187,13 +198,10 @@ fn bad_build_under_a_reused_name_is_rolled_back() {
 #[test]
 fn teardown_skips_the_next_build() {
     let mut team = canceled_after(6);
-    team.install("blue", Build::Good);
+    team.install("v3", Build::Good);
 
-    assert_eq!(
-        run_script(&mut team, "green", Flags::default()),
-        Line::Succeeded
-    );
-    assert_eq!(team.state("blue"), Some(GroupState::Standby));
+    assert_eq!(run_script(&mut team, "green", false), Line::Succeeded);
+    assert_eq!(team.state("v3"), Some(GroupState::Dark));
 }
 
 #[test]
@@ -203,7 +211,7 @@ fn revived_release_stays_torn_down_until_it_is_deployed() {
     assert_eq!(team.state("blue"), Some(GroupState::TornDown));
 
     assert_eq!(
-        deploy(&mut team, "blue", Build::Good, Flags::default()),
+        deploy(&mut team, "blue", Build::Good, false),
         Line::Succeeded
     );
 }
@@ -211,7 +219,7 @@ fn revived_release_stays_torn_down_until_it_is_deployed() {
 #[test]
 fn stale_job_that_switches_back_fails_and_keeps_the_newer_release() {
     let mut team = canceled_after(6);
-    let mut stale = Job::new("blue", Flags::default());
+    let mut stale = Job::new("blue", false);
     stale.line = Line::Switch;
     stale.run(&mut team, 4);
 

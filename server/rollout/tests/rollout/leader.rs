@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trimtab_registry::command::{Change, Command, Teardown};
+use trimtab_registry::command::{Change, Command, Teardown, TeardownTarget};
 use trimtab_registry::rollout::{Action, Plan};
 
 use crate::world::{HEALTHY, Release, World, with_latency};
@@ -120,8 +120,7 @@ fn teardown_timer_survives_a_leader_change() {
     assert_eq!(world.teardowns, ["v1"]);
     world.log.apply(&Command::Teardown(Teardown {
         service: "s".parse().unwrap(),
-        group: "v1".parse().unwrap(),
-        predecessors: false,
+        target: TeardownTarget::Group("v1".parse().unwrap()),
         end_streams_after: Duration::ZERO,
         expected: None,
         change: Change::default(),

@@ -60,7 +60,7 @@ impl Log {
         self.apply(&Command::StartRollout(StartRollout {
             canaries,
             plan,
-            replace: false,
+            restart: false,
             change: Change {
                 at: self.now(),
                 ..Change::default()
@@ -222,16 +222,31 @@ impl Log {
     }
 }
 
-pub(crate) fn canary(group: &str, percent: u32, replace: bool) -> Target {
+pub(crate) fn canary(group: &str, percent: u32) -> Target {
     Target::Canary {
         group: group.parse().unwrap(),
         share: Share::BasisPoints(BasisPoints::new(100 * percent).unwrap()),
-        replace,
     }
 }
 
 pub(crate) fn switch_to(group: &str) -> Target {
     Target::SwitchTo(group.parse().unwrap())
+}
+
+pub(crate) fn shift(target: Target, redeploy: bool) -> Command {
+    let shifts = vec![ServiceShift {
+        service: "s".parse().unwrap(),
+        target,
+        expected: None,
+        min_ready: None,
+        policy: None,
+        rules: None,
+    }];
+    let change = Change {
+        redeploy,
+        ..Change::default()
+    };
+    Command::Shift(Shift { shifts, change })
 }
 
 pub(crate) fn rollback(group: Option<&str>) -> Command {

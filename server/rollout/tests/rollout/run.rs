@@ -122,7 +122,7 @@ impl Run {
             history.record(log.now(), &poll(&sum));
         }
         if plan.is_bake {
-            log.shift("s", canary("v2", 25, false));
+            log.shift("s", canary("v2", 25));
         }
         log.start(plan);
         let rollout = log.rollout();

@@ -310,7 +310,7 @@ fn one_error_just_before_the_switch_does_not_become_the_baseline() {
 fn bake_above_50_percent_does_not_pass_beyond_a_threshold() {
     let mut world = World::with_history(3, HEALTHY);
     world.canary = failing(0.008);
-    world.log.shift("s", canary("v2", 75, false));
+    world.log.shift("s", canary("v2", 75));
     world.log.start(bake_for(600));
 
     assert_eq!(world.run_to_verdict(), "held at 7500");

@@ -349,7 +349,13 @@ fn fallback_tiers<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<
     };
 
     let levels: &[Level] = if trusts_suspect {
-        &[Level::Standby, Level::Dark, Level::Retiring, Level::Remote]
+        &[
+            Level::Standby,
+            Level::Dark,
+            Level::Retiring,
+            Level::Withdrawn,
+            Level::Remote,
+        ]
     } else {
         &[Level::Standby, Level::Remote]
     };

@@ -11,6 +11,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tonic::{Status, Streaming};
 use trimtab_proto::v1::{DrainedLeases, KeepaliveRequest, KeepaliveResponse, KnownRoute, LeaseRef};
+use trimtab_registry::deploy::KnownDeploy;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
@@ -49,8 +50,8 @@ pub(super) struct Session {
     sent_retirements: HashSet<LeaseKey>,
     /// Signals that some leases may be retiring, drained or in need of immediate renewal.
     notices: watch::Receiver<u64>,
-    /// The last route revision sent for each service, or 0 if its route hasn't been sent yet.
-    sent_routes: BTreeMap<ServiceName, u64>,
+    /// The last route revision and deploy sent for each service. The revision is 0 until then.
+    sent_routes: BTreeMap<ServiceName, (u64, Option<KnownDeploy>)>,
     /// Whether any route may have changed since the last response.
     has_new_routes: bool,
     /// Signals that a route has changed.
@@ -292,7 +293,7 @@ impl Session {
                 self.client
                     .add_use(|| format!("instance {}/{}", key.service, key.instance));
                 if !self.sent_routes.contains_key(&key.service) {
-                    self.sent_routes.insert(key.service.clone(), 0);
+                    self.sent_routes.insert(key.service.clone(), (0, None));
                     self.has_new_routes = true;
                 }
             }
@@ -423,11 +424,12 @@ impl Session {
 
         let cluster = self.components.cluster.raft.cluster_id();
         let mut routes = Vec::new();
-        for (service, sent) in &mut self.sent_routes {
+        for (service, (revision, deploy)) in &mut self.sent_routes {
             let latest = self.components.callers.views.latest(service);
             match latest.present().map(|published| &published.view) {
-                Some(view) if view.route_revision.0 != *sent => {
-                    *sent = view.route_revision.0;
+                Some(view) if view.route_revision.0 != *revision || view.deploy != *deploy => {
+                    *revision = view.route_revision.0;
+                    deploy.clone_from(&view.deploy);
                     routes.push(convert::known_route(cluster, view));
                 }
                 Some(_) => {}

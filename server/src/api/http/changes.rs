@@ -29,8 +29,6 @@ mod policy;
 pub(crate) struct Canary {
     group: String,
     basis_points: Option<u32>,
-    #[serde(default)]
-    replace: bool,
     min_ready: Option<u32>,
     expected_route_revision: Option<u64>,
 }
@@ -64,8 +62,6 @@ pub(crate) struct Rules {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Rollback {
     group: Option<String>,
-    #[serde(default)]
-    last_change: bool,
     to_revision: Option<u64>,
     #[serde(default)]
     with: BTreeMap<String, String>,
@@ -79,6 +75,8 @@ pub(crate) struct Teardown {
     group: String,
     #[serde(default)]
     replaced_by: String,
+    #[serde(default)]
+    old: bool,
     idle_for_ms: Option<u64>,
     end_streams_after_ms: Option<u64>,
     #[serde(default)]
@@ -116,7 +114,6 @@ pub(crate) async fn canary(
         target: Some(Target::Canary(v1::Canary {
             group: body.group.clone(),
             basis_points: body.basis_points,
-            replace: body.replace,
         })),
         expected_route_revision: body.expected_route_revision,
         min_ready: body.min_ready,
@@ -219,13 +216,12 @@ pub(crate) async fn rollback(
     change: Change<Rollback>,
 ) -> JsonResult<RollbackResponse> {
     let body = change.body;
-    let undo = match (body.group, body.last_change, body.to_revision) {
-        (None, false, None) => None,
-        (Some(group), false, None) => Some(Undo::Group(group)),
-        (None, true, None) => Some(Undo::LastChange(true)),
-        (None, false, Some(revision)) => Some(Undo::ToRevision(revision)),
+    let undo = match (body.group, body.to_revision) {
+        (None, None) => None,
+        (Some(group), None) => Some(Undo::Group(group)),
+        (None, Some(revision)) => Some(Undo::ToRevision(revision)),
         _ => {
-            let message = "group, last_change and to_revision are mutually exclusive";
+            let message = "group and to_revision are mutually exclusive";
             return Err(HttpError::invalid(message));
         }
     };
@@ -265,6 +261,7 @@ pub(crate) async fn teardown(
         options: change.options,
         end_streams_after: millis(change.body.end_streams_after_ms),
         replaced_by: change.body.replaced_by,
+        old: change.body.old,
         ignore_alarms: change.body.ignore_alarms,
     };
     Ok(Json(

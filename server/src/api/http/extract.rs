@@ -48,13 +48,20 @@ struct Options {
     reason: String,
     dry_run: bool,
     force: bool,
-    retry: bool,
+    redeploy: bool,
     request_id: String,
 }
 
 /// The names of the fields in `Options`. These are separated from the rest of the request body
 /// manually, because serde doesn't support `deny_unknown_fields` with `flatten`.
-const OPTIONS: [&str; 6] = ["actor", "reason", "dry_run", "force", "retry", "request_id"];
+const OPTIONS: [&str; 6] = [
+    "actor",
+    "reason",
+    "dry_run",
+    "force",
+    "redeploy",
+    "request_id",
+];
 
 #[derive(Deserialize)]
 struct Segments {
@@ -138,7 +145,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
                 force: options.force,
                 request_id: options.request_id,
                 started_at_revision: None,
-                retry: options.retry,
+                redeploy: options.redeploy,
             }),
             body: deserialize_fields(fields)?,
         })

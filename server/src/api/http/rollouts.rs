@@ -31,7 +31,7 @@ pub(crate) struct Start {
     #[serde(default)]
     with: BTreeMap<String, String>,
     #[serde(default)]
-    replace: bool,
+    restart: bool,
     #[serde(default)]
     plan: RolloutPlan,
 }
@@ -112,7 +112,7 @@ pub(crate) async fn start(
     let Start {
         group,
         with,
-        replace,
+        restart,
         plan,
     } = change.body;
     let canaries = [(change.service, group)].into_iter().chain(with);
@@ -121,7 +121,7 @@ pub(crate) async fn start(
             .map(|(service, group)| GroupRef { service, group })
             .collect(),
         plan: Some(plan),
-        replace,
+        restart,
         options: change.options,
     };
     Ok(Json(

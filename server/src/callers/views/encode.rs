@@ -162,7 +162,7 @@ mod tests {
             fallback_route: None,
             route_revision: Revision(299),
             first_registration_at: None,
-            release_order: vec![group.clone()],
+            deploy: None,
             baseline: None,
             groups: vec![(group, GroupState::Active)],
             instances: Default::default(),

@@ -174,13 +174,19 @@ impl KeepaliveStreams {
     }
 
     /// Notifies [`KeepaliveStreams::subscribe_to_routes`] subscribers if any service in `changed`
-    /// has a new route.
+    /// has a new route, or another change that can affect its deploy record, such as a teardown.
     pub fn on_published(&self, registry: &Registry, changed: &[&ServiceName]) {
         let newest = changed
             .iter()
             .filter_map(|name| registry.service(name))
-            .filter(|service| service.history().len() > 1)
-            .map(|service| service.route_revision().0)
+            .flat_map(|service| {
+                let rerouted = service
+                    .history()
+                    .next()
+                    .filter(|change| change.before.is_some());
+                rerouted.into_iter().chain(service.other_changes().next())
+            })
+            .map(|change| change.revision.0)
             .max()
             .unwrap_or_default();
 

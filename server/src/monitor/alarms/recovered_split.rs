@@ -10,7 +10,14 @@ use super::{action, alarm};
 
 pub(super) fn split_alarm(view: &ServiceView) -> Option<Alarm> {
     let service = &view.service;
-    let newest = view.release_order.last()?;
+    let newest = match &view.deploy {
+        Some(deploy) => &deploy.release,
+        None => view.route.bucket_order.first()?,
+    };
+    if view.route.weights.get(newest) == 0 {
+        // The deploy had already ended, so the split is deliberate.
+        return None;
+    }
 
     let message = format!(
         "the route recovered after data loss sends {}% of traffic to {newest} without a rollout",

@@ -98,7 +98,9 @@ impl<'a> RouteGap<'a> {
             Level::Nothing => vec![self.no_destination_alarm()],
             _ if !self.is_served() => vec![self.only_suspect_alarm()],
             Level::Weighted => self.replaced_group_alarms(),
-            Level::Standby | Level::Dark | Level::Retiring => vec![self.fallback_group_alarm()],
+            Level::Standby | Level::Dark | Level::Retiring | Level::Withdrawn => {
+                vec![self.fallback_group_alarm()]
+            }
         }
     }
 
@@ -185,6 +187,11 @@ impl<'a> RouteGap<'a> {
 
     /// Builds the alarm for traffic falling back to local groups that have no weight.
     fn fallback_group_alarm(&self) -> Alarm {
+        if self.coverage.level == Level::Withdrawn {
+            let message = format!("{}, which was withdrawn", self.moved_text());
+            return self.build_alarm(message, &self.start_advice(), None);
+        }
+
         // The groups now receiving traffic have ready instances. If no switch is possible, those
         // groups must be retiring.
         let Some(switch) = switch_action(self.view, self.coverage) else {
@@ -340,12 +347,9 @@ fn replaced_group_alarm(group: &CoveredGroup<'_>, serving: &str, switch: Option<
 /// Returns an action that sends all traffic to a ready group, or `None` if no group is eligible.
 fn switch_action(view: &ServiceView, coverage: &Coverage<'_>) -> Option<Action> {
     let mut candidates = coverage.groups.iter().filter(is_ready).filter(|group| {
-        !matches!(
+        matches!(
             group.state,
-            GroupState::Retiring
-                | GroupState::RolledBack
-                | GroupState::TornDown
-                | GroupState::Remote
+            GroupState::Active | GroupState::Standby | GroupState::Dark
         )
     });
     match (candidates.next()?, candidates.next()) {

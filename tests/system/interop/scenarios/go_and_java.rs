@@ -110,7 +110,7 @@ fn try_releases(what: &str, test_env: &TestEnv<'_>, releases: usize, tls: &Path)
         change("rules catalog --clear", &is_old);
         change(&format!("canary catalog {group} --share 1%"), &|_| true);
         change("switch catalog v0", &is_old);
-        change(&format!("switch catalog {group}"), &is_new);
+        change(&format!("switch catalog {group} --redeploy"), &is_new);
         change(&format!("instance drain catalog {group}-1"), &is_second);
         change("rollback catalog", &is_old);
     }

@@ -68,7 +68,7 @@ pub(crate) fn run(_: &Installs, directory: &Path) {
             "start",
             SERVICE,
             "v2",
-            "--replace",
+            "--restart",
             "--query",
             query,
         ];

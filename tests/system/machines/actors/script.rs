@@ -97,9 +97,9 @@ impl ScriptRunner {
     async fn roll_back(&mut self, expected: Option<u64>) {
         let target = RollbackTarget {
             expected_route_revision: expected,
-            ..RollbackTarget::new(SERVICE, Undo::LastChange)
+            ..RollbackTarget::new(SERVICE, Undo::LastGroup)
         };
-        let request = RouteRequest::Undo(SERVICE.to_owned(), expected);
+        let request = RouteRequest::Rollback(SERVICE.to_owned(), expected);
         let called = clock::now();
         let outcome = self.operator.rollback(&[target], &self.options()).await;
         let outcome = outcome.map(|response| (response.revision, response.changes));
@@ -111,6 +111,7 @@ impl ScriptRunner {
             actor: self.script.name.clone(),
             // Bypass the guards, since injected faults can leave instances unready.
             force: true,
+            redeploy: true,
             ..ChangeOptions::default()
         }
     }

@@ -39,7 +39,7 @@ pub(crate) fn run(_: &Path) -> String {
         region.json("switch cart v2 --wait");
         region.json("rollback cart v2 --wait");
     }
-    west.json("switch cart v2 --retry --wait");
+    west.json("switch cart v2 --redeploy --wait");
     for region in [&east, &west] {
         wait_until("the alarm about the link", || {
             region.is_link_stale().then_some(())

@@ -2,61 +2,19 @@
 
 use std::sync::Arc;
 
-use super::{RestoredRoute, rollback_blocked};
+use super::rollback_to;
+use crate::apply::shift::RoutePlan;
+use crate::model::group::GroupState;
 use crate::model::history::RouteChange;
 use crate::model::name::GroupName;
 use crate::model::notice::Notice;
-use crate::model::rejection::{GoneReason, Rejection, RollbackBlocked};
+use crate::model::rejection::{GoneReason, Rejection};
 use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::service::Service;
 
-/// Finds the latest change that hasn't been undone, and returns the route that preceded it.
-///
-/// The search starts at the history entry that originally created the current route. Repeated
-/// rollbacks therefore walk back through the history instead of undoing each other.
-pub(super) fn before_last_change(
-    service: &Service,
-    current: &Route,
-) -> Result<RestoredRoute, Rejection> {
-    let mut origin = service.origin();
-    for change in service.history() {
-        if Some(change.revision) != origin {
-            continue;
-        }
-
-        let after = &change.after;
-        let rules = after
-            .rules
-            .filter_groups(|name| can_restore_rules(service, name, change.revision));
-        if after.policy != current.policy || rules != current.rules {
-            // The current route has this change's weights, but an earlier rollback left a newer
-            // policy or newer rules in place. Restore this change in full before going further
-            // back.
-            return restore_exact(service, after, change.revision);
-        }
-
-        let Some((before, before_origin)) = change.before.as_ref().zip(change.before_origin) else {
-            break;
-        };
-        let restored_route = restore_exact(service, before, before_origin)?;
-        if before.rules == after.rules || *restored_route.route != *current {
-            return Ok(restored_route);
-        }
-
-        // This change only affected rules that can't be restored, so keep looking further back.
-        origin = Some(before_origin);
-    }
-
-    let cause = RollbackBlocked::FirstRoute(service.name().clone());
-    Err(rollback_blocked(service, current, cause))
-}
-
 /// Returns the route that was set at `revision`.
-pub(super) fn at_revision(
-    service: &Service,
-    revision: Revision,
-) -> Result<RestoredRoute, Rejection> {
+pub(super) fn at_revision(service: &Service, revision: Revision) -> Result<RoutePlan, Rejection> {
     let revision_of = |change: Option<&Arc<RouteChange>>| change.map(|change| change.revision);
     let change = service
         .history()
@@ -67,7 +25,7 @@ pub(super) fn at_revision(
             oldest: revision_of(service.history.front()),
             newest: revision_of(service.history.back()),
         })?;
-    restore_exact(service, &change.after, change.origin())
+    restore_exact(service, &change.after, revision)
 }
 
 /// Restores an earlier route, omitting rules whose groups are no longer available.
@@ -77,7 +35,7 @@ fn restore_exact(
     service: &Service,
     route: &Route,
     origin: Revision,
-) -> Result<RestoredRoute, Rejection> {
+) -> Result<RoutePlan, Rejection> {
     for (name, _) in route.weights.iter() {
         let reason = match service.group(name) {
             None => GoneReason::Forgotten,
@@ -105,16 +63,17 @@ fn restore_exact(
         format!("rule `{rule}` was not restored because its group was rolled back or removed")
     });
 
-    Ok(RestoredRoute {
+    Ok(RoutePlan {
         warnings: warnings.chain(omitted).map(Notice::from).collect(),
-        route: Arc::new(restored),
-        origin: Some(origin),
+        ..rollback_to(restored, Some(origin))
     })
 }
 
 /// Returns whether a group's rules can be restored from the route created at `origin`.
 fn can_restore_rules(service: &Service, name: &GroupName, origin: Revision) -> bool {
     service.group(name).is_some_and(|group| {
-        group.created <= origin && !group.retiring && group.rolled_back_by.is_none()
+        group.created <= origin
+            && !group.retiring
+            && service.state_for_callers(group) != GroupState::RolledBack
     })
 }

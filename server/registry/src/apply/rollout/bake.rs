@@ -5,14 +5,13 @@ use std::sync::Arc;
 use crate::apply::rollout::operator_finding;
 use crate::apply::shift::unknown_group;
 use crate::model::command::{Change, NewCanary, StartRollout};
-use crate::model::group::{Group, GroupState};
-use crate::model::history::ChangeKind;
-use crate::model::name::{GroupName, ServiceName};
+use crate::model::group::GroupState;
+use crate::model::name::ServiceName;
 use crate::model::outcome::{Outcome, Output};
-use crate::model::rejection::{DeployRejection, Invalid, Rejection, RolloutRejection};
+use crate::model::rejection::{Invalid, Rejection, RolloutRejection};
 use crate::model::revision::Position;
-use crate::model::rollout::{Canary, Cause, Finding, Plan, Rollout, State};
-use crate::model::route::{Route, WHOLE};
+use crate::model::rollout::{Canary, Plan, Rollout, State};
+use crate::model::route::{WHOLE, Weights};
 use crate::model::service::Service;
 use crate::model::state::Registry;
 use crate::model::timestamp::Timestamp;
@@ -34,15 +33,17 @@ impl Registry {
             return Err(RolloutRejection::UnderAnalysis(requested.service.clone()).into());
         }
 
-        let canary = self.bake_canary(requested)?;
+        let canary = self.bake_canary(requested, &request.change)?;
         let share = self.canary_weight(&canary);
         let plan = request.plan.starting_at(share);
         let has_controls = !canary.controls.is_empty();
 
         let (service, _) = self.service_and_route(&requested.service, None)?;
-        let previous = self.latest_analysis(service, &requested.group).cloned();
+        let previous = self
+            .latest_analysis(&requested.service, &requested.group)
+            .cloned();
         if let Some(previous) = previous.as_ref().filter(|previous| previous.is_bake()) {
-            if previous.is_live() && !request.replace {
+            if previous.is_live() && !request.restart {
                 let joined = self.extend_bake(at, previous, &plan);
                 return Ok(self.joined_output(at, joined));
             }
@@ -54,7 +55,7 @@ impl Registry {
                 && previous.has_all_traffic()
                 && share == WHOLE;
             let covers_request = previous.plan.covers(&plan)
-                && !request.replace
+                && !request.restart
                 && !service.has_process_since(&requested.group, previous.revision);
             if is_final && (covers_request || !has_controls) {
                 return Ok(self.joined_output(at, Arc::clone(previous)));
@@ -70,6 +71,7 @@ impl Registry {
             bake.checkpoint = previous.checkpoint.clone();
         }
 
+        self.adopt_split(at, requested, &request.change);
         self.interrupt_bake(
             at,
             &requested.service,
@@ -141,43 +143,44 @@ impl Registry {
         self.store_rollout(at, bake);
     }
 
-    fn bake_canary(&self, requested: &NewCanary) -> Result<Canary, Rejection> {
+    /// Returns the canary for a release that already has traffic. Its controls are the releases
+    /// that a rollback would send the traffic to.
+    pub(super) fn bake_canary(
+        &self,
+        requested: &NewCanary,
+        change: &Change,
+    ) -> Result<Canary, Rejection> {
         let (service, route) = self.service_and_route(&requested.service, None)?;
-        let group = service
-            .group(&requested.group)
-            .ok_or_else(|| unknown_group(service, &requested.group))?;
-        if route.weights.get(&requested.group) == 0 {
+        let group = &requested.group;
+        if service.group(group).is_none() {
+            return Err(unknown_group(service, group));
+        }
+        if route.weights.get(group) == 0 {
             let NewCanary { service, group } = requested.clone();
             return Err(RolloutRejection::HasNoTraffic { service, group }.into());
         }
+        service.check_can_be_canary(group, change)?;
 
-        let controls = bake_controls(service, route, group);
-        if let Some(newer) = controls
-            .iter()
-            .find(|name| service.is_older(&requested.group, name))
-        {
-            let NewCanary { service, group } = requested.clone();
-            let newer = newer.clone();
-            return Err(DeployRejection::Superseded {
-                service,
-                group,
-                newer,
-            }
-            .into());
+        let deploy = service.active_deploy();
+        let controls = route
+            .weights
+            .without(group)
+            .or_else(|| service.rollback_weights());
+        if deploy.is_none() && controls.is_none() && has_earlier_release(service) {
+            return Err(service.not_deployed(group).into());
         }
 
-        let control_capacity = match group.capacity_before_raise {
-            0 => service.capacity_of(&controls),
-            recorded => recorded,
+        let controls = controls.iter().flat_map(Weights::iter);
+        let controls: Vec<_> = controls.map(|(name, _)| name.clone()).collect();
+        let control_capacity = match deploy {
+            Some(deploy) if deploy.capacity_before > 0 => deploy.capacity_before,
+            _ => service.capacity_of(&controls),
         };
         Ok(Canary {
             service: requested.service.clone(),
-            group: requested.group.clone(),
+            group: group.clone(),
             control_capacity,
-            baseline_until: group
-                .raise
-                .as_ref()
-                .map_or(Timestamp::UNIX_EPOCH, |raise| raise.at),
+            baseline_until: deploy.map_or(Timestamp::UNIX_EPOCH, |deploy| deploy.started_at),
             controls,
             restarts: Vec::new(),
         })
@@ -186,47 +189,24 @@ impl Registry {
 
 /// Creates a bake at the last step of `plan`. Without controls, it ends immediately.
 fn new_bake(at: Position, canary: Canary, plan: Plan, request: &StartRollout) -> Rollout {
-    let has_controls = !canary.controls.is_empty();
-
     let mut bake = Rollout::new(at, vec![canary], request);
     bake.step = Some(plan.steps.len() as u32 - 1);
     bake.step_started_at = request.change.at;
     bake.plan = plan;
 
-    if has_controls {
+    if bake.is_live() {
         bake.state = State::Progressing;
-    } else {
-        bake.state = State::NotAnalyzed;
-        let message = "there is no previous release to compare it with or roll back to";
-        bake.finding = Finding::new(Cause::None, message);
     }
     bake
 }
 
-/// Returns the releases that a bake compares against and steps back to.
-fn bake_controls(service: &Service, route: &Route, baked: &Group) -> Vec<GroupName> {
-    let replaced: Vec<_> = service.replaced_by(&baked.name).collect();
-    let is_recovered = service
-        .history()
-        .any(|change| matches!(change.kind, ChangeKind::Recovered { .. }));
-
-    let is_control = |group: &&Group| {
-        if route.weights.only().is_none() {
-            route.weights.get(&group.name) > 0
-        } else if replaced.is_empty() && is_recovered {
-            // After data loss, there is no record of what this release replaced. Treat every
-            // standby or dark group with instances as a control, so that the release isn't mistaken
-            // for a first deploy.
-            let state = service.group_state(&group.name);
-            group.instances > 0 && matches!(state, Some(GroupState::Standby | GroupState::Dark))
-        } else {
-            replaced.contains(&&group.name) && group.can_be_restored()
-        }
-    };
-
-    let others = service.groups().filter(|group| group.name != baked.name);
-    others
-        .filter(is_control)
-        .map(|group| group.name.clone())
-        .collect()
+/// Returns whether an idle release may have served before the active one, which rules out a first
+/// deploy. After data loss, such a release looks like a dark one.
+fn has_earlier_release(service: &Service) -> bool {
+    let mut running = service.groups().filter(|group| group.instances > 0);
+    running.any(|group| match service.group_state(&group.name) {
+        Some(GroupState::Standby | GroupState::Withdrawn) => true,
+        Some(GroupState::Dark) => service.was_recovered(),
+        _ => false,
+    })
 }

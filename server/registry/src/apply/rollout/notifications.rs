@@ -42,7 +42,7 @@ impl Rollout {
     /// Queues a notification if the transition from `before` calls for one.
     pub(super) fn queue_transition_notification(&mut self, before: Option<&Rollout>) {
         let kind = match (before, self.state) {
-            (_, State::NotAnalyzed) => return,
+            (None, State::NotAnalyzed) => return,
             (None, _) => NotificationKind::Started,
             (Some(before), _) if self.position() < before.position() => {
                 NotificationKind::SteppedBack
@@ -54,7 +54,7 @@ impl Rollout {
             (_, State::TakenOver) => NotificationKind::TakenOver,
             (_, State::Held) => NotificationKind::Held,
             (_, State::RolledBack) => NotificationKind::RolledBack,
-            (_, State::Completed) => NotificationKind::Completed,
+            (_, State::Completed | State::NotAnalyzed) => NotificationKind::Completed,
             (_, State::Passed) => NotificationKind::Passed,
             (_, State::Starting | State::Progressing | State::Paused) => return,
         };

@@ -1,6 +1,5 @@
 //! Keeps rollouts consistent with route changes made by other commands.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use crate::apply::rollback::RollbackMode;
@@ -18,32 +17,33 @@ use crate::model::route::format_weights;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// Fills in the current rollout's canary as the target of a rollback that names no group.
+    /// Returns the canary of the rollout that a rollback refers to, if any.
     ///
-    /// The usual default is the group that last gained weight, but before the rollout's first step,
-    /// that's still the previous release.
-    ///
-    /// A canary that was already rolled back remains the target until the route next changes,
-    /// because the operator's request may arrive just after an automatic rollback.
-    pub(crate) fn rollback_target<'a>(
-        &self,
-        request: &'a RollbackTarget,
-    ) -> Cow<'a, RollbackTarget> {
-        let newest = self.rollouts.for_service(&request.service).next();
-        let target_rollout = newest.filter(|rollout| {
-            rollout.is_live()
-                || (rollout.state == State::RolledBack
-                    && self.newest_route_revision([&request.service]) <= rollout.revision)
-        });
+    /// This matters before the rollout's first step, when the latest deploy is still the previous
+    /// release. A canary that was already rolled back remains the target until the route next
+    /// changes, so that repeating the command doesn't roll back that release too.
+    pub(crate) fn targeted_canary(&self, request: &RollbackTarget) -> Option<&Canary> {
+        let rollout = self.rollouts.for_service(&request.service).next()?;
+        let canary = rollout.canary(&request.service)?;
 
-        let canary = target_rollout.and_then(|rollout| rollout.canary(&request.service));
-        match (canary, &request.undo) {
-            (Some(canary), Undo::Group(None)) => Cow::Owned(RollbackTarget {
-                undo: Undo::Group(Some(canary.group.clone())),
-                ..request.clone()
-            }),
-            _ => Cow::Borrowed(request),
-        }
+        let is_targeted = match &request.undo {
+            Undo::Group(None) => {
+                rollout.is_live() || self.was_just_rolled_back(rollout, &request.service)
+            }
+            Undo::Group(Some(group)) => rollout.is_live() && *group == canary.group,
+            Undo::Since(_) => false,
+        };
+        is_targeted.then_some(canary)
+    }
+
+    /// Returns whether `rollout` was rolled back, and nothing has happened to the route since.
+    pub(super) fn was_just_rolled_back(&self, rollout: &Rollout, name: &ServiceName) -> bool {
+        // A deploy that replaces the canary starts at the same revision as the rollback.
+        let deploy = self.service(name).and_then(|service| service.deploy());
+        let ended = rollout.route_revision.max(rollout.id);
+        rollout.state == State::RolledBack
+            && self.newest_route_revision([name]) <= ended
+            && deploy.is_none_or(|deploy| deploy.started < ended)
     }
 
     /// Ends any rollout whose canary an operator just rolled back.
@@ -127,12 +127,12 @@ impl Registry {
     fn rollout_undone_by(&self, target: &RollbackTarget) -> Option<Rollout> {
         let rollout = self.rollouts.live(&target.service)?;
         let canary = rollout.canary(&target.service)?;
-        let is_named = self.rollback_target(target).undo == Undo::Group(Some(canary.group.clone()));
+        let is_named = self.targeted_canary(target).is_some();
         let lost_traffic = rollout.step.is_some() && self.canary_weight(canary) == 0;
         (is_named || lost_traffic).then(|| Rollout::clone(rollout))
     }
 
-    /// Ends the rollouts of services that an operator just switched to another group.
+    /// Ends the rollouts of services whose traffic an operator just shifted to another group.
     ///
     /// This includes a no-op switch to the control before the rollout's first step.
     pub(crate) fn end_switched(
@@ -161,8 +161,10 @@ impl Registry {
                 self.rollouts.store(Arc::new(shipped));
             }
 
-            let Target::SwitchTo(group) = &shift.target else {
-                continue;
+            let verb = match &shift.target {
+                Target::SwitchTo(group) => format!("{} was switched to {group}", shift.service),
+                _ if has_changed => format!("{} was given new weights", shift.service),
+                _ => continue,
             };
             // Skip bakes here. A bake ends only if the weights change, so a deploy script can
             // safely repeat its switch.
@@ -174,15 +176,18 @@ impl Registry {
                 continue;
             };
 
-            let rollout = Rollout::clone(live);
-            let verb = format!("{} was switched to {group}", shift.service);
+            let mut rollout = Rollout::clone(live);
+            if has_changed {
+                rollout.route_revision = at.revision();
+            }
             let finding = operator_finding(&verb, &request.change);
 
             let warnings = &mut output.outcome.warnings;
             warnings.push(format!("this ends the rollout of {}", shift.service).into());
             warnings.extend(self.unanalyzed_canary_warnings(&rollout));
 
-            self.end_rollout(at, rollout, State::TakenOver, finding, &request.change);
+            let state = self.state_after_takeover(&rollout);
+            self.end_rollout(at, rollout, state, finding, &request.change);
         }
     }
 
@@ -255,12 +260,7 @@ impl Registry {
 
             if rollout.is_live() || is_undone {
                 let finding = Finding::new(Cause::Operator, &message);
-                let is_rolled_back = |canary: &Canary| self.is_rolled_back(canary);
-                let state = if rollout.canaries.iter().all(is_rolled_back) {
-                    State::RolledBack
-                } else {
-                    State::TakenOver
-                };
+                let state = self.state_after_takeover(rollout);
                 updated_rollout.route_revision = at.revision();
                 let final_change = rollout.automatic_change("", change.at);
                 self.end_rollout(at, updated_rollout, state, finding, &final_change);
@@ -308,6 +308,18 @@ impl Registry {
     ) {
         rollout.enter(state, finding, change);
         self.store_rollout(at, rollout);
+    }
+
+    fn state_after_takeover(&self, rollout: &Rollout) -> State {
+        if rollout
+            .canaries
+            .iter()
+            .all(|canary| self.is_rolled_back(canary))
+        {
+            State::RolledBack
+        } else {
+            State::TakenOver
+        }
     }
 
     fn is_rolled_back(&self, canary: &Canary) -> bool {

@@ -4,17 +4,18 @@ use std::sync::Arc;
 
 use prost::bytes::Bytes;
 
-use crate::apply::rollback::RollbackMode;
+use crate::apply::deploy::{replaced_canary, replacement_warning};
+use crate::apply::rollback::{self, RollbackMode};
 use crate::apply::rollout::operator_finding;
 use crate::apply::routing::check_service_list;
 use crate::apply::shift::check_groups;
-use crate::model::command::{NewCanary, StartRollout, Target};
+use crate::model::command::{Change, NewCanary, Share, StartRollout, Target, Undo};
 use crate::model::event::Event;
 use crate::model::limits::ANALYZED_ROLLOUTS_MAX;
 use crate::model::name::ServiceName;
 use crate::model::notice::Verb;
 use crate::model::outcome::{Outcome, Output, RouteUpdate};
-use crate::model::rejection::{DeployRejection, Rejection, RolloutRejection};
+use crate::model::rejection::{Rejection, RolloutRejection};
 use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::{Position, Revision};
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
@@ -56,7 +57,7 @@ impl Registry {
 
         self.execute_once(at, &request.change, &operations, replay, |registry| {
             let is_replaced = |rollout: &Rollout| {
-                request.replace && rollout.is_live() && rollout.plan != request.plan
+                request.restart && rollout.is_live() && rollout.plan != request.plan
             };
             let joinable = registry.find_joinable_rollout(&request.canaries);
             if let Some(rollout) = joinable.filter(|rollout| !is_replaced(rollout)) {
@@ -90,35 +91,37 @@ impl Registry {
     /// Starts a new rollout. Call this on a copy, since an error can leave partial changes behind.
     fn start(&mut self, at: Position, request: &StartRollout) -> Result<Output, Rejection> {
         let change = &request.change;
-        let mut teardown_events = Vec::new();
-        if change.retry {
-            for canary in &request.canaries {
-                teardown_events.extend(self.cancel_teardown(at, canary));
-            }
+        if let Some(canaries) = self.first_deploy(request) {
+            let rollout = Rollout::new(at, canaries, request);
+            let mut output = self.unchanged_output(at);
+            output.events = self.record_state(at, &rollout, change);
+            return Ok(self.store_with_outcome(at, rollout, output));
         }
 
+        let mut view_events = Vec::new();
         for canary in &request.canaries {
-            let (service, _) = self.service_and_route(&canary.service, None)?;
-            check_groups(
-                service,
-                &Target::SwitchTo(canary.group.clone()),
-                change.retry,
-            )?;
-            service.check_not_replaced(&canary.group, change)?;
+            if change.redeploy {
+                view_events.extend(self.cancel_teardown(at, canary));
+            }
+            self.check_can_start(canary, request)?;
         }
 
-        let mut output = self.replace_rollouts(at, request)?;
+        let mut output = self.unchanged_output(at);
+        for canary in &request.canaries {
+            output.append(self.end_last_deploy(at, canary, change)?);
+            view_events.extend(self.adopt_split(at, canary, change));
+        }
+
         self.check_rollout_limit()?;
         for canary in &request.canaries {
             self.cancel_obsolete_teardowns(&canary.service);
         }
 
-        let mut canaries = request
+        let canaries = request
             .canaries
             .iter()
             .map(|canary| self.new_canary(canary, change.at))
             .collect::<Result<Vec<_>, _>>()?;
-        canaries.sort_by(|left, right| left.service.cmp(&right.service));
 
         let mut rollout = Rollout::new(at, canaries, request);
         output
@@ -133,7 +136,7 @@ impl Registry {
         }
 
         // The first step may already have emitted an event for the same service.
-        for event in teardown_events {
+        for event in view_events {
             if !output.events.contains(&event) {
                 output.events.push(event);
             }
@@ -197,49 +200,92 @@ impl Registry {
         service.change_event()
     }
 
-    /// Rolls back the services' live rollouts, or rejects the request if `replace` isn't set.
-    fn replace_rollouts(
+    /// Returns the canaries if none of them has a previous release to be compared with.
+    fn first_deploy(&self, request: &StartRollout) -> Option<Vec<Canary>> {
+        let without_control = |requested: &NewCanary| {
+            let canary = self.bake_canary(requested, &request.change).ok()?;
+            let is_idle = self.rollouts.under_analysis(&canary.service).is_none();
+            (is_idle && canary.controls.is_empty()).then_some(canary)
+        };
+        request.canaries.iter().map(without_control).collect()
+    }
+
+    fn check_can_start(&self, canary: &NewCanary, request: &StartRollout) -> Result<(), Rejection> {
+        let (service, current) = self.service_and_route(&canary.service, None)?;
+        let target = canary.target();
+        check_groups(service, &target, request.change.redeploy)?;
+        service.check_can_be_canary(&canary.group, &request.change)?;
+
+        // A release can take over from its own bake, or restart its own rollout.
+        let replaces_own = self.rollouts.live(&canary.service).is_some_and(|live| {
+            let own = live.canary(&canary.service);
+            (live.is_bake() || request.restart) && own.is_some_and(|own| own.group == canary.group)
+        });
+        if !replaces_own {
+            self.check_can_take_over(service, current, &target)?;
+        }
+        Ok(())
+    }
+
+    /// Ends the service's live bake or rollout, and rolls back the canary that `new` replaces.
+    fn end_last_deploy(
         &mut self,
         at: Position,
-        request: &StartRollout,
+        new: &NewCanary,
+        change: &Change,
     ) -> Result<Output<RouteUpdate>, Rejection> {
-        let mut output = self.unchanged_output(at);
-        for NewCanary { service, group } in &request.canaries {
-            if let Some(bake) = self.rollouts.live(service).filter(|live| live.is_bake())
-                && let Some(baked) = bake.canary(service)
-            {
-                if baked.group != *group && !request.replace {
-                    let rejection = DeployRejection::OtherCanary {
-                        service: service.clone(),
-                        canary: baked.group.clone(),
-                    };
-                    return Err(rejection.into());
-                }
-                // End the bake without a rollback if its release is the new canary, or has already
-                // been switched to 100%. `canary --replace` also keeps a release that reached 100%.
-                if baked.group == *group || bake.has_shipped {
-                    self.interrupt_bake(at, service, "replaced with a rollout", &request.change);
-                }
-            }
-
-            if !request.replace
-                && let Some(canary) = self.live_canary(service)
-            {
-                let rejection = RolloutRejection::Other {
-                    service: service.clone(),
-                    canary: canary.group.clone(),
-                };
-                return Err(rejection.into());
-            }
-
-            if let Some(live) = self.rollouts.live(service) {
-                let mut live = Rollout::clone(live);
-                let finding = operator_finding("replaced with another rollout", &request.change);
-                output.append(self.roll_back(at, &mut live, finding, &request.change)?);
-                self.store_rollout(at, live);
-            }
+        let name = &new.service;
+        if self
+            .live_canary(name)
+            .is_some_and(|live| live.group == new.group)
+        {
+            self.interrupt_bake(at, name, "replaced with a rollout", change);
         }
+
+        let (service, current) = self.service_and_route(name, None)?;
+        let replaced = replaced_canary(service, &new.target()).cloned();
+        let mut output = if let Some(live) = self.rollouts.live(name) {
+            let mut live = Rollout::clone(live);
+            let finding = operator_finding("replaced with another rollout", change);
+            let mut output = self.roll_back(at, &mut live, finding, change)?;
+            for other in live.canaries.iter().filter(|other| other.service != *name) {
+                let warning = format!("this also rolls back {} {}", other.service, other.group);
+                output.outcome.warnings.push(warning.into());
+            }
+
+            self.store_rollout(at, live);
+            output
+        } else if replaced.is_some() {
+            let plan = rollback::plan(service, current, &Undo::Group(None), RollbackMode::Guarded)?;
+            self.commit(at, &[name], vec![plan], change)
+        } else {
+            self.unchanged_output(at)
+        };
+
+        output
+            .outcome
+            .warnings
+            .extend(replaced.as_ref().map(replacement_warning));
         Ok(output)
+    }
+
+    /// Starts a deploy of a release that shares traffic with others, if none of them is the latest
+    /// deploy. Without a record, the release couldn't be rolled back.
+    pub(super) fn adopt_split(
+        &mut self,
+        at: Position,
+        canary: &NewCanary,
+        change: &Change,
+    ) -> Option<Event> {
+        let service = self.service_mut(&canary.service)?;
+        let others = service.route()?.weights.without(&canary.group)?;
+        if service.weight(&canary.group) == 0 || service.active_deploy().is_some() {
+            return None;
+        }
+
+        service.start_deploy(&canary.group, &others, at.revision(), change.at);
+        service.revision = at.revision();
+        service.change_event()
     }
 
     /// Creates a service's canary, using all other weighted groups as its controls.
@@ -252,27 +298,40 @@ impl Registry {
             return Err(RolloutRejection::HasAllTraffic { service, group }.into());
         }
 
-        service.check_no_newer_control(&request.group)?;
-
-        let canary = Canary {
+        Ok(Canary {
             service: request.service.clone(),
             group: request.group.clone(),
             control_capacity: service.capacity_of(&controls),
             baseline_until: at,
             controls,
             restarts: Vec::new(),
-        };
+        })
+    }
+}
 
-        // Reject a rollout that could never be rolled back. This happens when the group already has
-        // traffic and there is no earlier route to restore.
-        self.plan_roll_back(&canary, RollbackMode::Forced)?;
-        Ok(canary)
+impl NewCanary {
+    /// Returns the equivalent `canary` request, which follows the same deploy rules.
+    fn target(&self) -> Target {
+        Target::Canary {
+            group: self.group.clone(),
+            share: Share::Even,
+        }
     }
 }
 
 impl Rollout {
-    /// Creates a rollout that hasn't taken its first step yet.
-    pub(super) fn new(at: Position, canaries: Vec<Canary>, request: &StartRollout) -> Self {
+    /// Creates a rollout that hasn't taken its first step yet. Without controls, it has already
+    /// ended.
+    pub(super) fn new(at: Position, mut canaries: Vec<Canary>, request: &StartRollout) -> Self {
+        canaries.sort_by(|left, right| left.service.cmp(&right.service));
+
+        let (state, finding) = if canaries.iter().all(|canary| canary.controls.is_empty()) {
+            let message = "there is no previous release to compare it with or roll back to";
+            (State::NotAnalyzed, Finding::new(Cause::None, message))
+        } else {
+            (State::Starting, Finding::default())
+        };
+
         let change = &request.change;
         Self {
             id: at.revision(),
@@ -283,8 +342,8 @@ impl Rollout {
             reason: change.reason.clone(),
             started_at: change.at,
             changed_at: change.at,
-            state: State::Starting,
-            finding: Finding::default(),
+            state,
+            finding,
             step: None,
             resumed_from: Cause::None,
             route_revision: Revision::default(),

@@ -77,7 +77,11 @@ impl Registry {
                 self.set_state(at, rollout, State::Paused, finding, change)
             }
             Move::Advance if is_running && rollout.is_at_starting_share() => {
-                self.set_state(at, rollout, State::Passed, finding, change)
+                let state = match finding.cause {
+                    Cause::NoData => State::NotAnalyzed,
+                    _ => State::Passed,
+                };
+                self.set_state(at, rollout, state, finding, change)
             }
             Move::Advance if is_running => {
                 let step = rollout.next_step();

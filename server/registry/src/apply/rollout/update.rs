@@ -64,9 +64,7 @@ impl Registry {
         let is_named = request.group.is_some() || request.expected_id.is_some();
         // Aborting a rolled-back rollout is a harmless duplicate, but only if the route hasn't
         // changed since. If it has, the operator may be trying to undo that later change.
-        let is_duplicate = rollout.state == State::RolledBack
-            && self.newest_route_revision([&request.service])
-                <= rollout.route_revision.max(rollout.id);
+        let is_duplicate = self.was_just_rolled_back(rollout, &request.service);
         if request.action != Action::Abort || is_named || rollout.is_live() || is_duplicate {
             return Ok(());
         }
@@ -223,7 +221,6 @@ fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRejection {
             );
             NextStep::new(purpose, Verb::Promote)
         }
-        State::RolledBack => NextStep::new("To try again", Verb::RetryRollout),
         State::Completed if rollout.can_step_back => {
             NextStep::new("To keep it from stepping back", Verb::PromoteAll)
         }

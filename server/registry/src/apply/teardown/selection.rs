@@ -1,22 +1,26 @@
 //! Decides which groups a teardown removes.
 
 use crate::apply::shift::unknown_group;
-use crate::model::command::Teardown;
+use crate::model::command::{Teardown, TeardownTarget};
+use crate::model::group::GroupState;
 use crate::model::name::GroupName;
 use crate::model::notice::{NextStep, Notice, Verb};
 use crate::model::rejection::{DeployRejection, Rejection};
+use crate::model::rollout::Canary;
 use crate::model::route::WHOLE;
 use crate::model::service::Service;
 
 #[derive(Default)]
 pub(super) struct Selection {
     pub(super) groups: Vec<GroupName>,
-    /// A warning for each old release that is left running.
+    /// A warning for each idle release that is left running.
     pub(super) warnings: Vec<Notice>,
 }
 
 pub(super) fn check_named_group(service: &Service, request: &Teardown) -> Result<(), Rejection> {
-    let group = &request.group;
+    let (TeardownTarget::Group(group) | TeardownTarget::ReplacedBy(group)) = &request.target else {
+        return Ok(());
+    };
     if service.group(group).is_none() {
         return Err(unknown_group(service, group));
     }
@@ -25,7 +29,7 @@ pub(super) fn check_named_group(service: &Service, request: &Teardown) -> Result
     }
 
     let weight = service.weight(group);
-    if request.predecessors && weight < WHOLE {
+    if matches!(request.target, TeardownTarget::ReplacedBy(_)) && weight < WHOLE {
         let rejection = DeployRejection::NotSwitched {
             service: request.service.clone(),
             group: group.clone(),
@@ -36,33 +40,32 @@ pub(super) fn check_named_group(service: &Service, request: &Teardown) -> Result
     Ok(())
 }
 
-pub(super) fn select(service: &Service, request: &Teardown) -> Selection {
+/// Selects the groups for `target`, given the canary in the service's `live` rollout.
+pub(super) fn select(
+    service: &Service,
+    target: &TeardownTarget,
+    live: Option<&Canary>,
+) -> Selection {
     let mut selection = Selection::default();
-    if !request.predecessors {
-        selection.groups.push(request.group.clone());
+    if let TeardownTarget::Group(group) = target {
+        selection.groups.push(group.clone());
         return selection;
     }
 
-    let successor = &request.group;
-    let predecessors: Vec<_> = service
-        .predecessors(successor)
-        .map(|group| &group.name)
-        .collect();
     for group in service.groups() {
         let name = &group.name;
-        let reason = if predecessors.contains(&name) {
-            // The name matches, but a new build may be reusing it. That's certain if the group
-            // never had weight, and possible if a process has started since it lost its traffic.
-            let may_be_new = !group.had_weight || service.may_run_new_build(group);
-            if group.retiring || !may_be_new {
+        let reason = match service.group_state(name) {
+            Some(GroupState::Active | GroupState::Remote) => continue,
+            _ if *target == TeardownTarget::Old && service.is_rollback_target(name) => continue,
+            _ if live.is_some_and(|canary| canary.group == *name) => continue,
+            _ if service.is_in_route(name) => "a rule sends it traffic",
+            Some(GroupState::Standby | GroupState::RolledBack | GroupState::Retiring) => {
                 selection.groups.push(name.clone());
                 continue;
             }
-            "one of its processes started after the switch and may be a new build".to_owned()
-        } else if service.runs_replaced_release(group) {
-            format!("it's still running, but {successor} isn't the release that replaced it")
-        } else {
-            continue;
+            _ if group.instances == 0 => continue,
+            Some(GroupState::Withdrawn) => "it was withdrawn instead of rolled back",
+            _ => "it hasn't been deployed",
         };
 
         let teardown = NextStep::new("To remove it anyway", Verb::Teardown)

@@ -9,55 +9,54 @@ use crate::model::rejection::percent;
 /// The reason a deploy step was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DeployRejection {
-    /// Another release is still being deployed.
-    #[error("the deploy of {service} {canary} hasn't finished. Nothing was changed")]
-    OtherCanary {
+    /// A new deploy can't start until the last one is finished or rolled back.
+    #[error("the deploy of {service} {release} hasn't finished: {reason}. Nothing was changed")]
+    Unfinished {
         /// The service name.
         service: ServiceName,
-        /// The other release.
-        canary: GroupName,
+        /// The release that is still being deployed.
+        release: GroupName,
+        /// Why the new deploy can't take over.
+        reason: String,
+        /// Whether the request sends all traffic to the new release. Forcing any other request
+        /// would make the unproven release its control, so that isn't suggested.
+        is_switch: bool,
     },
-    /// The release was replaced, and hasn't been reinstalled since.
-    #[error(
-        "{service} {group} was already replaced and is still running its original processes, so \
-         this job may be out of date. Nothing was changed"
-    )]
-    AlreadyReplaced {
-        /// The service name.
-        service: ServiceName,
-        /// The replaced release.
-        group: GroupName,
-    },
-    /// An operator moved all traffic away from the release during its deploy.
-    #[error("traffic was moved away from {service} {group} during its deploy. Nothing was changed")]
-    Withdrawn {
-        /// The service name.
-        service: ServiceName,
-        /// The release.
-        group: GroupName,
-    },
-    /// The release can't be baked, because stepping back would shift traffic to a newer release.
-    #[error(
-        "{service} {group} can't be baked because {newer} is a newer release. Either this job is \
-         out of date, or a new build reused the name without starting as a canary"
-    )]
-    Superseded {
+    /// The release was already replaced, which indicates a revert or a stale job.
+    #[error("{service} {group} was already deployed and is on standby. Nothing was changed")]
+    Standby {
         /// The service name.
         service: ServiceName,
         /// The release in the request.
         group: GroupName,
-        /// The newer release.
-        newer: GroupName,
+        /// The deployed release, if rolling it back would return traffic to `group`.
+        successor: Option<GroupName>,
     },
-    /// A shift would send more traffic to a release whose latest bake hasn't passed.
-    #[error("{service} {group} hasn't passed its latest bake ({state}). Nothing was changed")]
-    BakeNotPassed {
+    /// An operator moved all traffic away from the release.
+    #[error("{service} {group} was withdrawn when its traffic was moved away. Nothing was changed")]
+    Withdrawn {
         /// The service name.
         service: ServiceName,
-        /// The release.
+        /// The release in the request.
         group: GroupName,
-        /// The state of the bake.
-        state: String,
+    },
+    /// The release has traffic, but didn't get it from the latest deploy.
+    #[error("{service} {group} has traffic, but isn't the latest deploy. Nothing was changed")]
+    NotDeployed {
+        /// The service name.
+        service: ServiceName,
+        /// The release in the request.
+        group: GroupName,
+        /// The deployed release, if rolling it back would return traffic to `group`.
+        successor: Option<GroupName>,
+    },
+    /// A shift would send more traffic to a release that is still waiting for a verdict.
+    #[error("{service} {group} hasn't passed its latest bake or rollout. Nothing was changed")]
+    NotPassed {
+        /// The service name.
+        service: ServiceName,
+        /// The release in the request.
+        group: GroupName,
     },
     /// The teardown targets a release that a running bake depends on.
     #[error(
@@ -89,17 +88,36 @@ pub enum DeployRejection {
 }
 
 impl DeployRejection {
-    pub(super) fn next_step(&self) -> NextStep {
-        match self {
-            Self::OtherCanary { service, .. } | Self::NotSwitched { service, .. } => {
-                NextStep::new("To see the current weights", Verb::Status).service(service)
+    pub(super) fn next_steps(&self) -> Vec<NextStep> {
+        let step = match self {
+            Self::Unfinished {
+                service, release, ..
+            } => {
+                let status = NextStep::new("To check on it", Verb::Status);
+                let rollback = NextStep::new("To abandon it", Verb::Rollback).target(release);
+                return vec![status.service(service), rollback.service(service)];
             }
-            Self::AlreadyReplaced { service, .. }
-            | Self::Withdrawn { service, .. }
-            | Self::Superseded { service, .. } => {
+            Self::Standby {
+                service,
+                group,
+                successor: Some(successor),
+            }
+            | Self::NotDeployed {
+                service,
+                group,
+                successor: Some(successor),
+            } => NextStep::new(format!("To go back to {group}"), Verb::Rollback)
+                .service(service)
+                .target(successor),
+            Self::Standby { service, .. }
+            | Self::NotDeployed { service, .. }
+            | Self::Withdrawn { service, .. } => {
                 NextStep::new("To see what happened", Verb::History).service(service)
             }
-            Self::BakeNotPassed { service, group, .. }
+            Self::NotSwitched { service, .. } => {
+                NextStep::new("To see the current weights", Verb::Status).service(service)
+            }
+            Self::NotPassed { service, group }
             | Self::Baking {
                 service,
                 canary: group,
@@ -107,6 +125,7 @@ impl DeployRejection {
             } => NextStep::new("To get a verdict", Verb::Bake)
                 .service(service)
                 .target(group),
-        }
+        };
+        vec![step]
     }
 }

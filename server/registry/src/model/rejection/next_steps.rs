@@ -1,6 +1,6 @@
 //! Suggested next steps for each rejection.
 
-use super::{Missing, Rejection, RollbackBlocked, RolloutRejection};
+use super::{Missing, Rejection, RolloutRejection};
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::notice::{NextStep, Notice, Verb};
 
@@ -11,15 +11,9 @@ impl Rejection {
             Self::Rollout(rejection) => return rejection.next_steps(),
             Self::Replayed(rejection) => return rejection.next_steps.clone(),
             Self::NotFound(missing) => return missing.next_step().into_iter().collect(),
-            Self::RollbackBlocked { cause, choices } => {
-                return cause
-                    .next_step()
-                    .into_iter()
-                    .chain(choices.clone())
-                    .collect();
-            }
+            Self::Deploy(rejection) => return rejection.next_steps(),
+            Self::RollbackBlocked { choices, .. } => return choices.clone(),
 
-            Self::Deploy(rejection) => rejection.next_step(),
             Self::NoOtherGroup { service, group, .. } => {
                 NextStep::new(format!("To send all traffic to {group}"), Verb::Switch)
                     .service(service)
@@ -27,7 +21,7 @@ impl Rejection {
             }
             Self::GroupRetiring { service, group } => NextStep::new(
                 "To cancel the teardown (Kubernetes Pods only)",
-                Verb::RetrySwitch,
+                Verb::Redeploy,
             )
             .service(service)
             .target(group),
@@ -83,27 +77,6 @@ impl Missing {
     }
 }
 
-impl RollbackBlocked {
-    fn next_step(&self) -> Option<NextStep> {
-        match self {
-            Self::GroupsGone { service, .. } => {
-                let purpose = "To bring a release back, start its instances and run";
-                Some(NextStep::new(purpose, Verb::Switch).service(service))
-            }
-            Self::NewerRelease { service, group, .. } => Some(
-                NextStep::new(format!("If {group} is the faulty release"), Verb::Rollback)
-                    .service(service)
-                    .target(group),
-            ),
-            Self::FirstRoute(_)
-            | Self::FirstGroup { .. }
-            | Self::Returned { .. }
-            | Self::NewerRule { .. }
-            | Self::NoneReady { .. } => None,
-        }
-    }
-}
-
 impl RolloutRejection {
     fn next_steps(&self) -> Vec<NextStep> {
         let step = |purpose: &str, verb, service: &ServiceName| {
@@ -118,9 +91,6 @@ impl RolloutRejection {
                 step("To advance to the next step", Verb::Promote, service).target(canary),
                 step("To roll back", Verb::Abort, service).target(canary),
             ],
-            Self::Other { service, canary } => {
-                vec![step("To wait for it", Verb::AwaitRollout, service).target(canary)]
-            }
             Self::RaisesCanary { service, canary } => vec![roll_back(service, canary)],
             Self::OtherCanary {
                 service, requested, ..
@@ -128,18 +98,11 @@ impl RolloutRejection {
             Self::NoneLive { service, .. } => {
                 vec![step("To roll back a release", Verb::Rollback, service)]
             }
-            Self::HasAllTraffic { service, .. } => {
+            Self::HasAllTraffic { service, .. } | Self::HasNoTraffic { service, .. } => {
                 vec![step("To list the groups", Verb::Status, service)]
-            }
-            Self::HasNoTraffic { service, group } => {
-                vec![step("To send it traffic", Verb::Canary, service).target(group)]
             }
             Self::UnderAnalysis(service) => {
                 vec![step("To see its verdict", Verb::RolloutStatus, service)]
-            }
-            Self::NewerControl { service, .. } => {
-                let purpose = "First, switch all traffic to the healthy release";
-                vec![step(purpose, Verb::Switch, service)]
             }
             Self::NoRollout(service) => vec![
                 step("To roll back a release", Verb::Rollback, service),

@@ -18,14 +18,6 @@ pub enum RolloutRejection {
         /// The live rollout's canary.
         canary: GroupName,
     },
-    /// A rollout can't start because the service already has one in progress.
-    #[error("another rollout is already in progress for {service} {canary}. Nothing was changed")]
-    Other {
-        /// The service name.
-        service: ServiceName,
-        /// The live rollout's canary.
-        canary: GroupName,
-    },
     /// The rollback would send more traffic to a live rollout's canary.
     #[error(
         "this would send more traffic to {service} {canary} and end its rollout. Nothing was \
@@ -81,19 +73,6 @@ pub enum RolloutRejection {
     /// A bake was requested for a service that a rollout is already analyzing.
     #[error("a rollout is already analyzing {0}, so there is no need to bake it")]
     UnderAnalysis(ServiceName),
-    /// The canary shares traffic with a newer release.
-    #[error(
-        "cannot roll out {service} {group}: stepping back would send more traffic to {newer}, \
-         which is a newer release"
-    )]
-    NewerControl {
-        /// The service name.
-        service: ServiceName,
-        /// The group in the request.
-        group: GroupName,
-        /// The newer release.
-        newer: GroupName,
-    },
     /// The service has no rollout.
     #[error("service {0} has no rollout")]
     NoRollout(ServiceName),
@@ -127,7 +106,6 @@ impl RolloutRejection {
     pub(super) fn kind(&self) -> RejectionKind {
         match self {
             Self::Live { .. }
-            | Self::Other { .. }
             | Self::RaisesCanary { .. }
             | Self::OtherCanary { .. }
             | Self::NoneLive { .. }
@@ -135,7 +113,6 @@ impl RolloutRejection {
             | Self::HasNoTraffic { .. }
             | Self::UnderAnalysis(_)
             | Self::ControlUnavailable
-            | Self::NewerControl { .. }
             | Self::WrongState { .. } => RejectionKind::Rejected,
             Self::NoRollout(_) | Self::Unknown(_) => RejectionKind::NotFound,
             Self::Changed => RejectionKind::Outdated,

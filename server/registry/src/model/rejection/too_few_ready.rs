@@ -22,6 +22,8 @@ pub struct TooFewReady {
     pub ready_capacity: u64,
     /// The requirement that the group doesn't meet.
     pub needed: Requirement,
+    /// Whether the releases that it would replace are no larger, so waiting is unlikely to help.
+    pub has_service_shrunk: bool,
 }
 
 /// What a group needs in order to serve its share of traffic.
@@ -33,12 +35,21 @@ pub enum Requirement {
     Capacity {
         /// The ready capacity that the group needs.
         needed: u64,
-        /// The capacity that currently serves the traffic.
+        /// The capacity that served all traffic before it was shifted.
         serving_capacity: u64,
     },
 }
 
 impl TooFewReady {
+    pub(super) fn advice(&self) -> &'static str {
+        if self.has_service_shrunk {
+            "The old release has shrunk too. Start more instances or, if these can carry the load, \
+             lower the minimum"
+        } else {
+            "Start more instances"
+        }
+    }
+
     /// Returns whether the group has at least 75% of the required capacity.
     pub(crate) fn is_within_tolerance(&self) -> bool {
         match self.needed {
@@ -68,8 +79,8 @@ impl fmt::Display for TooFewReady {
                 serving_capacity,
             } => write!(
                 f,
-                "but it needs a capacity of {needed} (the current serving capacity is \
-                 {serving_capacity})"
+                "but it needs a capacity of {needed} (the service had {serving_capacity} before \
+                 this deploy)"
             ),
         }
     }

@@ -2,25 +2,21 @@
 
 use std::time::Duration;
 
-use trimtab_registry::command::{Change, Command, NewCanary, StartRollout, Teardown};
+use trimtab_registry::command::{
+    Change, Command, NewCanary, StartRollout, Teardown, TeardownTarget,
+};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::State;
 
 use super::team::Team;
-use crate::registry::{bake_for, canary, switch_to};
+use crate::registry::{bake_for, canary, shift, switch_to};
 
 pub(super) struct Job {
     pub(super) group: &'static str,
     pub(super) line: Line,
-    flags: Flags,
-}
-
-/// The flags of `trimtab canary`.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Flags {
-    pub(super) replace: bool,
-    pub(super) retry: bool,
+    /// Whether `canary` has `--redeploy`.
+    redeploy: bool,
 }
 
 /// What a job does next. A bake counts as two lines, so that a job can be canceled during it.
@@ -38,11 +34,11 @@ pub(super) enum Line {
 }
 
 impl Job {
-    pub(super) fn new(group: &'static str, flags: Flags) -> Self {
+    pub(super) fn new(group: &'static str, redeploy: bool) -> Self {
         Self {
             group,
             line: Line::Canary,
-            flags,
+            redeploy,
         }
     }
 
@@ -60,21 +56,21 @@ impl Job {
     fn run_line(&self, team: &mut Team) -> Option<Line> {
         match self.line {
             Line::Canary => {
-                let target = canary(self.group, 25, self.flags.replace);
-                team.shift(target, self.flags).then_some(Line::FirstBake)
+                team.apply(&shift(canary(self.group, 25), self.redeploy))?;
+                Some(Line::FirstBake)
             }
             Line::FirstBake => self.start_bake(team, 200).map(Line::AwaitFirstBake),
             Line::AwaitFirstBake(id) => passes(team, id).then_some(Line::Switch),
-            Line::Switch => team
-                .shift(switch_to(self.group), Flags::default())
-                .then_some(Line::SecondBake),
+            Line::Switch => {
+                team.apply(&shift(switch_to(self.group), false))?;
+                Some(Line::SecondBake)
+            }
             Line::SecondBake => self.start_bake(team, 300).map(Line::AwaitSecondBake),
             Line::AwaitSecondBake(id) => passes(team, id).then_some(Line::Teardown),
             Line::Teardown => {
                 team.apply(&Command::Teardown(Teardown {
                     service: "s".parse().unwrap(),
-                    group: self.group.parse().unwrap(),
-                    predecessors: true,
+                    target: TeardownTarget::ReplacedBy(self.group.parse().unwrap()),
                     end_streams_after: Duration::ZERO,
                     expected: None,
                     change: Change::default(),
@@ -92,7 +88,7 @@ impl Job {
                 group: self.group.parse().unwrap(),
             }],
             plan: bake_for(seconds),
-            replace: false,
+            restart: false,
             change: Change {
                 at: team.log.now(),
                 ..Change::default()

@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use proptest::sample::Index;
 use prost::Message as _;
 use trimtab_load::history::History;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::table::{Row, Sums};
 use trimtab_proto::requests::Status;
-use trimtab_registry::command::{Change, Command, MoveRollout, Target};
+use trimtab_registry::command::{Command, MoveRollout, Target, Undo};
 use trimtab_registry::group::GroupState;
+use trimtab_registry::notice::{NextStep, Verb};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::State;
@@ -16,9 +18,11 @@ use trimtab_registry::route::WHOLE;
 use trimtab_registry::service::Service;
 use trimtab_rollout::Analyzer;
 
-use super::job::Flags;
+use super::operator::suggested_command;
 use crate::registry::{Log, rollback};
 use crate::releases::count;
+
+type Names = BTreeSet<&'static str>;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Build {
@@ -31,10 +35,14 @@ pub(super) enum Build {
 pub(super) struct Team {
     pub(super) log: Log,
     builds: BTreeMap<&'static str, Build>,
-    /// For each release with traffic, the running releases that it took the traffic from.
-    predecessors: BTreeMap<&'static str, BTreeSet<&'static str>>,
-    /// Builds that were installed and haven't received traffic yet.
-    undeployed: BTreeSet<&'static str>,
+    /// The release that was deployed last, and the running releases that a rollback should reach.
+    latest: Option<(&'static str, Names)>,
+    /// Names that haven't received traffic since they were first installed or last torn down.
+    undeployed: Names,
+    /// Releases that were rolled back or abandoned, and haven't been redeployed.
+    known_bad: Names,
+    /// What the last error or warning suggested.
+    advice: Vec<NextStep>,
     /// Releases that have restarted during the current bake.
     restarted: BTreeSet<&'static str>,
     analyzer: Option<(Revision, Analyzer)>,
@@ -47,7 +55,9 @@ impl Team {
         Self {
             log,
             builds: BTreeMap::from([(first, Build::Good)]),
-            predecessors: BTreeMap::new(),
+            latest: None,
+            known_bad: BTreeSet::new(),
+            advice: Vec::new(),
             undeployed: BTreeSet::new(),
             restarted: BTreeSet::new(),
             analyzer: None,
@@ -66,10 +76,10 @@ impl Team {
     }
 
     pub(super) fn install(&mut self, name: &'static str, build: Build) {
+        if self.builds.insert(name, build).is_none() {
+            self.undeployed.insert(name);
+        }
         self.log.register_group("s", name);
-        self.builds.insert(name, build);
-        self.undeployed.insert(name);
-        self.forget_predecessor(name);
     }
 
     /// Restarts at most once per bake, because a release in a crash loop isn't a healthy one.
@@ -93,56 +103,129 @@ impl Team {
         self.analyzer = None;
     }
 
-    pub(super) fn shift(&mut self, target: Target, flags: Flags) -> bool {
-        let serving = self.serving();
-        let is_canary = matches!(target, Target::Canary { .. });
-        let change = Change {
-            retry: flags.retry,
-            ..Change::default()
-        };
-        let is_accepted = self.log.try_shift("s", target, change).is_ok();
-
-        for name in self.serving().difference(&serving) {
-            // A bare switch is a return to an old release, which has no predecessor.
-            let predecessors = if is_canary {
-                serving.clone()
-            } else {
-                BTreeSet::new()
-            };
-            self.predecessors.insert(name, predecessors);
-            self.forget_predecessor(name);
-            self.undeployed.remove(name);
+    /// Does one of the things that the last error or a current alarm suggests.
+    pub(super) fn follow_advice(&mut self, choice: Index) {
+        let commands = self.suggestions();
+        if !commands.is_empty() {
+            self.apply(choice.get(&commands));
         }
-        if !flags.replace {
-            self.check_healthy_releases_survive(&serving);
-        }
-        self.check_bad_release_can_roll_back();
-        is_accepted
     }
 
+    fn suggestions(&self) -> Vec<Command> {
+        // An error rate alarm offers to roll back the failing release if it's one of these.
+        let candidates = self.log.registry.rollback_candidates(self.service().name());
+        let from_alarms = candidates
+            .keys()
+            .filter(|name| self.builds[name.as_str()] == Build::Bad)
+            .map(|name| NextStep::new("", Verb::Rollback).target(name));
+
+        let steps = self.advice.iter().cloned().chain(from_alarms);
+        steps.filter_map(|step| suggested_command(&step)).collect()
+    }
+
+    /// Applies a command and checks the invariants. Returns `None` if it's rejected.
     pub(super) fn apply(&mut self, command: &Command) -> Option<Outcome> {
+        let mut command = command.clone();
+        if let Command::Shift(shift) = &mut command {
+            shift.change.at = self.log.now();
+        }
+
+        let before = self.serving();
+        let result = self.log.try_apply(&command);
+        self.advice = match &result {
+            Ok(Outcome::Shifted(update) | Outcome::RolledBack(update)) => {
+                let warnings = update.warnings.iter();
+                warnings
+                    .flat_map(|warning| warning.next_steps.clone())
+                    .collect()
+            }
+            Ok(_) => Vec::new(),
+            Err(rejection) => rejection.next_steps(),
+        };
+
+        if result.is_ok() {
+            self.check_effect(&command, &before);
+            self.track_deploys(&command, &before);
+            self.stop_retiring_releases(&before);
+        }
+        self.check_advice();
+        self.check_latest_deploy_can_roll_back();
+        result.ok()
+    }
+
+    fn check_effect(&self, command: &Command, before: &Names) {
+        for name in self.serving().difference(before) {
+            let is_allowed = match command {
+                Command::Shift(shift) => shift.change.redeploy || !self.known_bad.contains(name),
+                _ => self.is_trusted(name),
+            };
+            assert!(is_allowed, "{name} got traffic from {command:?}");
+        }
+
+        match command {
+            Command::Rollback(request) => {
+                if let Undo::Group(Some(name)) = &request.targets[0].undo {
+                    let state = self.state(name.as_str());
+                    assert!(
+                        matches!(state, None | Some(GroupState::RolledBack)),
+                        "rolling back {name} succeeded, but it's {state:?}"
+                    );
+                }
+                assert_eq!(self.would_gain(command), Some(Names::new()));
+            }
+            Command::Shift(_) => {}
+            _ => self.check_healthy_releases_survive(before),
+        }
+    }
+
+    /// Keeps the team's own account of its deploys, independent of the registry's.
+    fn track_deploys(&mut self, command: &Command, before: &Names) {
         let serving = self.serving();
-        let outcome = self.log.try_apply(command).ok();
+        let is_canary = matches!(
+            command,
+            Command::Shift(shift) if matches!(shift.shifts[0].target, Target::Canary { .. })
+        );
+        let mut deployed = &serving - before;
+        deployed.retain(|name| is_canary || !self.is_trusted(name));
 
-        self.undeployed = &self.undeployed - &self.serving();
-
-        let names: Vec<_> = self.builds.keys().copied().collect();
-        for name in names {
-            if self.state(name) == Some(GroupState::Retiring) {
-                assert!(
-                    !serving.contains(name),
-                    "{name} was torn down while serving"
-                );
-                assert!(
-                    !self.undeployed.contains(name),
-                    "the next build, {name}, was torn down"
-                );
-                self.stop(name);
+        if let Some(name) = deployed.first() {
+            self.latest = (deployed.len() == 1).then(|| (*name, before.clone()));
+        } else if let Some((name, targets)) = &mut self.latest {
+            if !serving.contains(name) {
+                self.known_bad.insert(name);
+                self.latest = None;
+            } else if serving.len() > 1 && serving != *before {
+                *targets = &serving - &Names::from([*name]);
             }
         }
-        self.check_healthy_releases_survive(&serving);
-        self.check_bad_release_can_roll_back();
-        outcome
+
+        for name in before {
+            if self.state(name) == Some(GroupState::RolledBack) {
+                self.known_bad.insert(name);
+            }
+        }
+        self.known_bad = &self.known_bad - &serving;
+        self.undeployed = &self.undeployed - &serving;
+    }
+
+    fn stop_retiring_releases(&mut self, served_before: &Names) {
+        let names: Vec<_> = self.builds.keys().copied().collect();
+        for name in names {
+            let group = self.service().group(&name.parse().unwrap());
+            let Some(group) = group.filter(|group| group.retiring) else {
+                continue;
+            };
+
+            assert!(
+                !served_before.contains(name),
+                "{name} was torn down while serving"
+            );
+            assert!(
+                !self.undeployed.contains(name) || group.rolled_back_by.is_some(),
+                "the next build, {name}, was torn down"
+            );
+            self.stop(name);
+        }
     }
 
     /// Waits until the running bake ends or is held.
@@ -252,28 +335,49 @@ impl Team {
         }
     }
 
-    fn check_bad_release_can_roll_back(&self) {
-        for name in self.serving() {
-            let mut predecessors = self.predecessors.get(name).into_iter().flatten();
-            let has_predecessor =
-                predecessors.any(|old| self.state(old) != Some(GroupState::RolledBack));
-            if self.builds[name] == Build::Good || !has_predecessor {
-                continue;
+    fn check_advice(&self) {
+        for command in self.suggestions() {
+            for name in self.would_gain(&command).unwrap_or_default() {
+                assert!(
+                    self.is_trusted(name),
+                    "advice routes to {name}: {command:?}"
+                );
             }
-
-            // A rollback never sends more traffic to a newer canary, so that one has to go first.
-            let mut scratch = self.log.clone();
-            let group = name.parse().unwrap();
-            let release_order = self.service().view().unwrap().release_order;
-            for newer in release_order
-                .iter()
-                .rev()
-                .take_while(|other| **other != group)
-            {
-                scratch.apply(&rollback(Some(newer.as_str())));
-            }
-            scratch.apply(&rollback(Some(name)));
         }
+    }
+
+    fn check_latest_deploy_can_roll_back(&self) {
+        let Some((name, targets)) = &self.latest else {
+            return;
+        };
+
+        let mut targets = targets.clone();
+        targets.retain(|target| self.is_trusted(target));
+        if !targets.is_empty() {
+            for command in [rollback(Some(name)), rollback(None)] {
+                assert_eq!(self.would_exceed(&command, |_| 0).as_ref(), Some(&targets));
+            }
+        }
+    }
+
+    /// Returns the releases that `command` would give more traffic, or `None` if it's rejected.
+    fn would_gain(&self, command: &Command) -> Option<Names> {
+        self.would_exceed(command, |name| self.weight(name))
+    }
+
+    /// Returns the releases whose weight `command` would leave above `floor`, or `None` if it's
+    /// rejected.
+    fn would_exceed(&self, command: &Command, floor: impl Fn(&str) -> u32) -> Option<Names> {
+        let mut scratch = self.log.clone();
+        scratch.try_apply(command).ok()?;
+
+        let service = scratch.registry.services().next().unwrap();
+        let exceeds = |name: &&str| service.weight(&name.parse().unwrap()) > floor(name);
+        Some(self.builds.keys().copied().filter(exceeds).collect())
+    }
+
+    fn is_trusted(&self, name: &str) -> bool {
+        !self.known_bad.contains(name) && !self.undeployed.contains(name)
     }
 
     fn stop(&mut self, name: &'static str) {
@@ -284,13 +388,7 @@ impl Team {
         for id in ids {
             self.log.remove(&id, None);
         }
-        self.forget_predecessor(name);
-    }
-
-    fn forget_predecessor(&mut self, name: &str) {
-        for predecessors in self.predecessors.values_mut() {
-            predecessors.remove(name);
-        }
+        self.undeployed.insert(name);
     }
 
     fn serving(&self) -> BTreeSet<&'static str> {
@@ -298,11 +396,11 @@ impl Team {
         names.filter(|name| self.weight(name) > 0).collect()
     }
 
-    fn weight(&self, name: &str) -> u32 {
+    pub(super) fn weight(&self, name: &str) -> u32 {
         self.service().weight(&name.parse().unwrap())
     }
 
-    fn service(&self) -> &Service {
+    pub(super) fn service(&self) -> &Service {
         self.log.registry.services().next().unwrap()
     }
 }

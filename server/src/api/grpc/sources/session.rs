@@ -11,6 +11,7 @@ use trimtab_proto::v1::sync_response::Response;
 use trimtab_proto::v1::{
     KnownService, SyncHeartbeat, SyncOpen, SyncRequest, SyncResponse, SyncState,
 };
+use trimtab_registry::deploy::KnownDeploy;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::printable::{sanitize_client_name, shortened};
 use trimtab_registry::revision::Revision;
@@ -29,6 +30,7 @@ const PROBLEM_BYTES_MAX: usize = 512;
 #[derive(PartialEq)]
 struct SentState {
     route_revision: Revision,
+    deploy: Option<KnownDeploy>,
     /// The source's namespaces that may register the service.
     namespaces: Vec<String>,
     /// The groups that are being torn down.
@@ -198,6 +200,7 @@ impl Session {
             let retiring = service.groups().filter(|group| group.retiring);
             let state = SentState {
                 route_revision: service.route_revision(),
+                deploy: service.known_deploy(),
                 namespaces: allowed.map(|from| from.namespace.to_string()).collect(),
                 retiring_groups: retiring.map(|group| group.name.to_string()).collect(),
             };

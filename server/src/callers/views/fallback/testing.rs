@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, ExpireLeases, Register, Rollback,
-    RollbackTarget, ServiceShift, SetStatus, Shift, Target, Teardown, Undo,
+    RollbackTarget, ServiceShift, SetStatus, Shift, Target, Teardown, TeardownTarget, Undo,
 };
 use trimtab_registry::event::Event;
+use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, LeaseKey, Metadata, Ttl};
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 use trimtab_registry::policy::RoutePolicy;
@@ -112,8 +113,7 @@ impl Catalog {
     pub(crate) fn tear_down(&mut self, group: &str) {
         self.apply(&Command::Teardown(Teardown {
             service: Catalog::name(),
-            group: GroupName::parse(group).expect("a name"),
-            predecessors: false,
+            target: TeardownTarget::Group(GroupName::parse(group).expect("a name")),
             end_streams_after: Duration::ZERO,
             expected: None,
             change: change(),
@@ -161,6 +161,11 @@ impl Catalog {
     }
 
     fn shift(&mut self, target: Target, policy: Option<RoutePolicy>) {
+        let redeploy = self
+            .view()
+            .groups
+            .iter()
+            .any(|(_, state)| *state == GroupState::Withdrawn);
         let shift = ServiceShift {
             service: Catalog::name(),
             target,
@@ -171,7 +176,10 @@ impl Catalog {
         };
         self.apply(&Command::Shift(Shift {
             shifts: vec![shift],
-            change: change(),
+            change: Change {
+                redeploy,
+                ..change()
+            },
         }));
     }
 

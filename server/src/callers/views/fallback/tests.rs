@@ -114,6 +114,25 @@ fn group_being_torn_down_is_used_last() {
 }
 
 #[test]
+fn withdrawn_group_is_used_after_dark_groups() {
+    let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
+    catalog.set_weights(&[("v2", 10_000)]);
+    catalog.set_weights(&[("v1", 10_000)]);
+
+    catalog.declare("v1-0", DeclaredStatus::Starting);
+    assert_eq!(
+        serving_groups(&catalog.view()),
+        summary(Level::Dark, "v3=100:1")
+    );
+
+    catalog.declare("v3-0", DeclaredStatus::Starting);
+    assert_eq!(
+        serving_groups(&catalog.view()),
+        summary(Level::Withdrawn, "v2=100:1")
+    );
+}
+
+#[test]
 fn suspects_receive_traffic_below_the_panic_threshold() {
     let mut catalog = Catalog::with(&[("v1", 4)]);
     catalog.suspect(&["v1-0", "v1-1"]);

@@ -1,0 +1,285 @@
+//! Tests for the deploy rules in `docs/reference/deploys.md`.
+
+use std::time::Duration;
+
+use trimtab_registry::command::{
+    Command, KnownRoute, ServiceShift, StartRollout, Teardown, TeardownTarget,
+};
+use trimtab_registry::deploy::Analysis;
+use trimtab_registry::outcome::Outcome;
+use trimtab_registry::rejection::RejectionKind;
+use trimtab_registry::revision::Position;
+use trimtab_registry::rollout::{Action, Plan};
+
+use crate::registration::{known, register_with_route};
+use crate::rollout::{start, start_request, update_rollout};
+use crate::world::*;
+
+fn releases() -> World {
+    World::with(&[("a", 4), ("b", 4), ("c", 4)])
+}
+
+fn bake(name: &str) -> Command {
+    Command::StartRollout(StartRollout {
+        plan: Plan {
+            is_bake: true,
+            ..Plan::default()
+        },
+        ..start_request(&[("s", name)])
+    })
+}
+
+/// Returns both commands that deploy a release gradually.
+fn gradual_deploys(name: &str) -> [Command; 2] {
+    let request = ServiceShift {
+        min_ready: Some(1),
+        ..to("s", canary(name, 100))
+    };
+    [shift(vec![request], change()), start(&[("s", name)])]
+}
+
+fn stop(world: &mut World, ids: &[&str]) {
+    for id in ids {
+        world.apply(&deregister(world.lease("s", id))).unwrap();
+    }
+}
+
+/// Returns the groups that a teardown would remove.
+fn selected(world: &World, target: TeardownTarget) -> Vec<String> {
+    let command = Command::Teardown(Teardown {
+        service: service("s"),
+        target,
+        end_streams_after: Duration::ZERO,
+        expected: None,
+        change: change(),
+    });
+    match world.registry.plan(&command).unwrap() {
+        Outcome::TornDown { groups, .. } => groups.iter().map(ToString::to_string).collect(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn new_deploy_rolls_back_an_unfinished_canary() {
+    for first in gradual_deploys("b") {
+        for second in gradual_deploys("c") {
+            let mut world = releases();
+            world.apply(&first).unwrap();
+            world.apply(&second).unwrap();
+            assert!(world.groups("s").contains("b:ROLLED_BACK"));
+
+            world.rollback().unwrap();
+            assert_eq!(world.groups("s"), "a:ACTIVE b:ROLLED_BACK c:ROLLED_BACK");
+        }
+    }
+}
+
+#[test]
+fn new_deploy_keeps_a_deliberate_split_and_its_buckets() {
+    for deploy in gradual_deploys("c") {
+        let mut world = releases();
+        let split = world.shift(weights(&[("a", 3_333), ("b", 6_667)])).unwrap();
+        world.apply(&deploy).unwrap();
+
+        assert_eq!(
+            world.rollback().unwrap().changes[0].after,
+            split.changes[0].after
+        );
+    }
+}
+
+#[test]
+fn new_deploy_waits_for_a_shipped_release_to_be_accepted() {
+    for deploy in gradual_deploys("c") {
+        let mut world = releases();
+        world.shift(switch("b")).unwrap();
+        world.apply(&bake("b")).unwrap();
+
+        let rejection = world.rejected(&deploy);
+        assert_eq!(rejection.kind(), RejectionKind::NotReady);
+        assert!(rejection.overrides().is_empty());
+
+        world.apply(&update_rollout(Action::Promote)).unwrap();
+        world.apply(&deploy).unwrap();
+        assert_eq!(world.weights("s"), "b=9900 c=100");
+    }
+}
+
+#[test]
+fn interrupting_a_bake_does_not_make_its_release_the_next_control() {
+    let mut world = releases();
+    world.shift(switch("b")).unwrap();
+    world.apply(&bake("b")).unwrap();
+    world.shift(weights(&[("a", 5_000), ("b", 5_000)])).unwrap();
+
+    for deploy in gradual_deploys("c") {
+        assert_eq!(world.rejected(&deploy).kind(), RejectionKind::NotReady);
+    }
+    world.apply(&start(&[("s", "b")])).unwrap();
+}
+
+#[test]
+fn new_deploy_is_refused_halfway_through_a_rolling_replacement() {
+    let mut world = releases();
+    world.shift(canary("b", 7_500)).unwrap();
+    stop(&mut world, &["a-0", "a-1", "a-2"]);
+
+    for deploy in gradual_deploys("c") {
+        assert_eq!(world.rejected(&deploy).kind(), RejectionKind::NotReady);
+    }
+}
+
+#[test]
+fn deploying_the_previous_release_suggests_a_rollback() {
+    for target in [canary("b", 2_500), canary("b", 9_950), switch("b")] {
+        let mut world = releases();
+        world.shift(target).unwrap();
+        world.apply(&bake("b")).unwrap();
+
+        for revert in gradual_deploys("a") {
+            let steps = world.rejected(&revert).next_steps();
+            assert_eq!(describe_step(&steps[0]), "To go back to a: Rollback s b");
+        }
+    }
+}
+
+#[test]
+fn withdrawn_release_needs_redeploy() {
+    let mut world = releases();
+    world.shift(canary("b", 100)).unwrap();
+    world.shift(switch("a")).unwrap();
+    assert_eq!(world.groups("s"), "a:ACTIVE b:WITHDRAWN c:DARK");
+
+    let rejection = world.rejected(&shift(vec![to("s", switch("b"))], forced()));
+    assert_eq!(rejection.overrides(), ["redeploy"]);
+}
+
+#[test]
+fn member_of_a_standing_split_can_be_analyzed_and_rolled_back() {
+    for analysis in [bake("b"), start(&[("s", "b")])] {
+        let mut world = releases();
+        world.shift(weights(&[("a", 5_000), ("b", 5_000)])).unwrap();
+        world.shift(canary("c", 100)).unwrap();
+        world.rejected(&analysis);
+        world.rollback().unwrap();
+
+        world.apply(&analysis).unwrap();
+        world.rollback().unwrap();
+        assert_eq!(world.weights("s"), "a=10000");
+    }
+}
+
+#[test]
+fn teardown_selects_standby_and_rolled_back_releases() {
+    let names = ["oldest", "target", "bad", "withdrawn", "live", "dark"];
+    let mut world = World::with(&names.map(|name| (name, 1)));
+    for name in ["target", "withdrawn", "target", "bad"] {
+        world.shift(switch(name)).unwrap();
+    }
+    world.rollback().unwrap();
+    world.shift(switch("live")).unwrap();
+
+    assert_eq!(selected(&world, TeardownTarget::Old), ["bad", "oldest"]);
+    let all = TeardownTarget::ReplacedBy(group("live"));
+    assert_eq!(selected(&world, all), ["bad", "oldest", "target"]);
+}
+
+#[test]
+fn record_survives_data_loss_but_its_verdict_does_not() {
+    let mut lost = releases();
+    lost.shift(switch("b")).unwrap();
+    lost.apply(&bake("b")).unwrap();
+    lost.apply(&update_rollout(Action::Promote)).unwrap();
+    let report = KnownRoute {
+        deploy: lost.registry.view(&service("s")).unwrap().deploy,
+        withdrawn: vec![group("c")],
+        ..known(7, 900, &[("b", 10_000)])
+    };
+
+    let mut world = World::default();
+    world
+        .apply(&register_with_route("b", "b-0", report))
+        .unwrap();
+    world.add_instances("s", "a", 1);
+    world.add_instances("s", "c", 1);
+    assert_eq!(world.groups("s"), "a:STANDBY b:ACTIVE c:WITHDRAWN");
+    let deploy = world.registry.service(&service("s")).unwrap().deploy();
+    assert_eq!(deploy.unwrap().analysis, Analysis::NotStarted);
+
+    world.rollback().unwrap();
+    assert_eq!(world.weights("s"), "a=10000");
+}
+
+#[test]
+fn recovered_service_without_a_record_is_not_a_first_deploy() {
+    let mut world = World::default();
+    let report = known(7, 900, &[("b", 10_000)]);
+    world
+        .apply(&register_with_route("b", "b-0", report))
+        .unwrap();
+    world.add_instances("s", "a", 1);
+
+    world.rejected(&bake("b"));
+    world.rejected(&start(&[("s", "b")]));
+}
+
+#[test]
+fn any_member_of_a_recovered_split_without_a_record_can_be_rolled_back() {
+    for (name, rest) in [("a", "b=10000"), ("b", "a=10000")] {
+        let mut world = World::default();
+        let report = known(7, 900, &[("a", 5_000), ("b", 5_000)]);
+        world
+            .apply(&register_with_route("b", "b-0", report))
+            .unwrap();
+        world.add_instances("s", "a", 1);
+
+        world
+            .routed(&rollback("s", Undo::Group(Some(group(name)))))
+            .unwrap();
+        assert_eq!(world.weights("s"), rest);
+    }
+}
+
+#[test]
+fn forced_hotfix_rolls_back_to_the_last_accepted_release() {
+    let mut world = releases();
+    world.shift(switch("b")).unwrap();
+    world.apply(&bake("b")).unwrap();
+    world
+        .apply(&shift(vec![to("s", switch("c"))], forced()))
+        .unwrap();
+
+    world.rollback().unwrap();
+    assert_eq!(world.groups("s"), "a:ACTIVE b:WITHDRAWN c:ROLLED_BACK");
+}
+
+#[test]
+fn rolling_back_the_only_fallback_needs_force() {
+    let mut world = World::with(&[("a", 1), ("b", 1)]);
+    world.shift(switch("b")).unwrap();
+    world.shift(switch("a")).unwrap();
+    stop(&mut world, &["a-0"]);
+
+    assert_eq!(world.rollback().unwrap_err().overrides(), ["force"]);
+}
+
+#[test]
+fn restored_record_does_not_block_the_reported_route() {
+    let withdraw = shift(vec![to("s", switch("a"))], change());
+    for (last_command, reported) in [(bake("b"), "c"), (withdraw, "b")] {
+        let mut world = releases();
+        world.shift(switch("b")).unwrap();
+        world.apply(&last_command).unwrap();
+        let at = Position {
+            index: 1_000,
+            term: TERM,
+        };
+        world.registry.rebase_revisions(at).unwrap();
+
+        let report = known(7, 900, &[(reported, 10_000)]);
+        world
+            .apply(&register_with_route(reported, "new", report))
+            .unwrap();
+        world.shift(weights(&[(reported, 10_000)])).unwrap();
+    }
+}
