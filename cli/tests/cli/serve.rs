@@ -1,6 +1,9 @@
 //! Tests for `trimtab serve`: startup, shutdown, crash recovery and data directory loss.
 
-use crate::process::{SHORT_TIMEOUT, run, start, start_registry};
+use serde_json::Value;
+use trimtab_tests::harness::Harness;
+
+use crate::process::{SHORT_TIMEOUT, TRIMTAB, run, start, start_registry};
 
 #[test]
 fn replica_shuts_down_gracefully() {
@@ -98,6 +101,40 @@ fn replica_rejects_changes_while_data_directory_is_missing() {
     registry.until(&["switch", "catalog", "v41"], |response| {
         !response.is_null()
     });
+}
+
+#[test]
+fn failing_snapshot_raises_an_alarm_without_halting_the_replica() {
+    let registry = Harness::replicas(1)
+        .flags(&["--snapshot-count=10"])
+        .spawn(TRIMTAB);
+    // Directories block the snapshots' temporary files. Unlike permissions, this also stops root.
+    let obstacles: Vec<_> = (10..200)
+        .map(|index| registry.data_dir(1).join(format!("{index}.snapshot.new")))
+        .collect();
+    for obstacle in &obstacles {
+        std::fs::create_dir(obstacle).unwrap();
+    }
+    let register = |port: u16| {
+        let (id, address) = (format!("i{port}"), format!("127.0.0.1:{port}"));
+        registry.register("catalog", "v41", &id, &address)
+    };
+    let has_alarm = |status: &Value| {
+        let alarms = status["alarms"].to_string();
+        alarms.contains("can't take a snapshot")
+    };
+
+    let _registered: Vec<_> = (9_001..=9_010).map(register).collect();
+    registry.until(&["cluster", "status"], has_alarm);
+    let _registered_later = register(9_011);
+
+    for obstacle in &obstacles {
+        std::fs::remove_dir(obstacle).unwrap();
+    }
+    registry.until(&["cluster", "status"], |status| {
+        !status.is_null() && !has_alarm(status)
+    });
+    assert!(!registry.log(1).contains("suspending Raft"));
 }
 
 #[test]

@@ -211,6 +211,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             snapshot_index: replica.snapshot_index(),
             snapshot_bytes: replica.snapshot_bytes(),
             snapshot_time: None,
+            snapshot_error: self.snapshots.write_error.clone(),
             caught_up: self.caught_up,
             members: Arc::clone(replica.members()),
             dropped_messages: 0,
@@ -458,6 +459,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             return self.tick_while_halted();
         }
 
+        self.snapshots.tick();
         self.replica.tick();
         for read in self.reads.tick() {
             self.request_read(read);

@@ -65,13 +65,13 @@ pub(super) enum SnapshotWork {
 #[derive(Debug)]
 pub struct SnapshotTaskDone {
     pub(super) number: u64,
-    pub(super) result: Result<SnapshotWorkDone, StorageError>,
+    pub(super) result: SnapshotWorkDone,
 }
 
 #[derive(Debug)]
 pub(super) enum SnapshotWorkDone {
-    Written(Box<SnapshotFile>),
-    Read(Box<Message>),
+    Write(Result<Box<SnapshotFile>, StorageError>),
+    Read(Result<Box<Message>, StorageError>),
 }
 
 impl SnapshotTask {
@@ -82,12 +82,15 @@ impl SnapshotTask {
         let result = match self.work {
             SnapshotWork::Write(job) => {
                 let file = files.write_parts(job.metadata(), job.parts());
-                file.map(|file| SnapshotWorkDone::Written(Box::new(file)))
+                SnapshotWorkDone::Write(file.map(Box::new))
             }
-            SnapshotWork::Read(mut message, file) => files.read(&file).map(|data| {
-                message.snapshot.get_or_insert_default().data = data;
+            SnapshotWork::Read(mut message, file) => {
+                let message = files.read(&file).map(|data| {
+                    message.snapshot.get_or_insert_default().data = data;
+                    message
+                });
                 SnapshotWorkDone::Read(message)
-            }),
+            }
         };
         SnapshotTaskDone {
             number: self.number,

@@ -47,6 +47,8 @@ pub struct ConsensusStatus {
     pub snapshot_bytes: u64,
     /// When the latest snapshot was taken or received, or `None` if it predates this process.
     pub snapshot_time: Option<SystemTime>,
+    /// Why the last attempt to take a snapshot failed, if it did. The log grows until one succeeds.
+    pub snapshot_error: Option<String>,
     /// Whether this replica has caught up with the leader since startup. The replica must not serve
     /// its registry until it has.
     pub caught_up: bool,

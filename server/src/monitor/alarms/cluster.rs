@@ -249,6 +249,7 @@ mod tests {
             snapshot_index: 1,
             snapshot_bytes: 0,
             snapshot_time: None,
+            snapshot_error: None,
             caught_up: true,
             members: Default::default(),
             dropped_messages: 0,

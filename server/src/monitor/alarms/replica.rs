@@ -26,6 +26,7 @@ pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
     alarms.extend(other_clusters::alarm(monitor));
     alarms.extend(overload_alarm(monitor));
     alarms.extend(slow_disk_alarm(monitor));
+    alarms.extend(snapshot_alarm(&monitor.cluster.raft.status().borrow()));
     alarms.extend(monitor.instances.imported.lock().alarm.clone());
     alarms.extend(webhook_alarm(monitor));
     alarms.extend(task_failure_alarms(monitor));
@@ -115,6 +116,17 @@ fn slow_disk_alarm(monitor: &Monitor) -> Option<Alarm> {
 
     Some(Alarm {
         advice: "Check the volume that holds its data directory".to_owned(),
+        ..replica_alarm(id, AlarmKind::ReplicaDisk, message)
+    })
+}
+
+fn snapshot_alarm(consensus: &ConsensusStatus) -> Option<Alarm> {
+    let id = consensus.id;
+    let error = consensus.snapshot_error.as_ref()?;
+
+    let message = format!("replica {id} can't take a snapshot, so its log keeps growing: {error}");
+    Some(Alarm {
+        advice: "The replica will retry automatically".to_owned(),
         ..replica_alarm(id, AlarmKind::ReplicaDisk, message)
     })
 }

@@ -7,8 +7,12 @@
 //! The snapshot file is written first. The snapshot then takes effect when the write-ahead log
 //! references the file, and only after that are earlier entries discarded. A crash at any point
 //! therefore leaves a snapshot and all the entries that follow it.
+//!
+//! For the same reason, failing to write the file leaves the log intact, so the replica keeps
+//! running and retries with backoff.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use raft::SnapshotStatus;
 use raft::eraftpb::Message;
@@ -18,9 +22,15 @@ use super::super::error::FatalError;
 use super::super::snapshot::{SnapshotTask, SnapshotTaskDone, SnapshotWork, SnapshotWorkDone};
 use super::ReadyHandler;
 use crate::raft::apply_listener::ApplyListener;
+use crate::raft::config::ticks_in;
 use crate::raft::ready::Compaction;
+use crate::raft::storage::error::StorageError;
 use crate::raft::storage::records::SnapshotFile;
 use crate::raft::traits::{ReplicaStorage, Transport};
+
+/// Backoff bounds for retrying a failed write. Each attempt may encode the entire registry.
+const RETRY_TICKS_MIN: usize = ticks_in(Duration::from_secs(1));
+const RETRY_TICKS_MAX: usize = ticks_in(Duration::from_secs(30));
 
 /// Running and queued snapshot work.
 #[derive(Debug, Default)]
@@ -33,9 +43,25 @@ pub(super) struct Snapshots {
     done: Option<SnapshotTaskDone>,
     /// Messages waiting for their snapshot data to be read from disk.
     unsent_messages: VecDeque<Message>,
+    /// Why the last write failed, or `None` if it succeeded.
+    pub(super) write_error: Option<String>,
+    /// The backoff that followed the last write, or 0 if it succeeded.
+    backoff_ticks: usize,
+    ticks_until_retry: usize,
 }
 
 impl Snapshots {
+    pub(super) fn tick(&mut self) {
+        self.ticks_until_retry = self.ticks_until_retry.saturating_sub(1);
+    }
+
+    fn record_write_error(&mut self, error: &StorageError) {
+        tracing::error!(%error, "failed to take a snapshot, so the log can't be compacted");
+        self.write_error = Some(error.to_string());
+        self.backoff_ticks = (self.backoff_ticks * 2).clamp(RETRY_TICKS_MIN, RETRY_TICKS_MAX);
+        self.ticks_until_retry = self.backoff_ticks;
+    }
+
     /// Records a task's result, unless the task was abandoned.
     pub(super) fn record_result(&mut self, done: SnapshotTaskDone) {
         if self.running_task == Some(done.number) {
@@ -49,8 +75,8 @@ impl Snapshots {
         self.unsent_messages.push_back(message);
     }
 
-    /// Abandons the running task and any unsent messages. Task numbering continues, so that a late
-    /// result from the abandoned task isn't attributed to a new task.
+    /// Abandons the running task, any unsent messages and any pending retry. Task numbering
+    /// continues, so that a late result from the abandoned task isn't attributed to a new task.
     pub(super) fn abandon(&mut self) {
         *self = Self {
             tasks_started: self.tasks_started,
@@ -70,6 +96,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
         let work = match self.pop_unsent() {
             Some((message, file)) => SnapshotWork::Read(Box::new(message), file),
+            None if self.snapshots.ticks_until_retry > 0 => return None,
             None => SnapshotWork::Write(self.replica.due_snapshot()?),
         };
 
@@ -94,6 +121,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 .report_snapshot(ReplicaId(message.to), SnapshotStatus::Failure);
         }
 
+        // There won't be another chance, so skip the backoff.
+        self.snapshots.ticks_until_retry = 0;
         self.replica.request_final_snapshot();
         self.due_snapshot_task()
     }
@@ -121,12 +150,21 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             return Ok(());
         };
         match done.result {
-            Ok(SnapshotWorkDone::Written(file)) => self.compact(*file),
-            Ok(SnapshotWorkDone::Read(message)) => {
+            SnapshotWorkDone::Write(Ok(file)) => {
+                self.snapshots.write_error = None;
+                self.snapshots.backoff_ticks = 0;
+                self.compact(*file)
+            }
+            SnapshotWorkDone::Write(Err(error)) => {
+                self.snapshots.record_write_error(&error);
+                Ok(())
+            }
+            SnapshotWorkDone::Read(Ok(message)) => {
                 self.parts.transport.send(*message);
                 Ok(())
             }
-            Err(error) => self.handle_storage_error(error),
+            // The log depends on this file. Halting also lets another leader send its own snapshot.
+            SnapshotWorkDone::Read(Err(error)) => self.handle_storage_error(error),
         }
     }
 

@@ -1,5 +1,5 @@
-//! Fills the leader's disk for a few seconds. The replica must suspend Raft, keep serving reads and
-//! then recover.
+//! Fills the leader's disk for a few seconds. The replica must keep working while only snapshots
+//! fail. Once the log can't grow, it must suspend Raft, keep serving reads and then recover.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
@@ -13,6 +13,8 @@ use crate::fixture::{Fixture, Settings};
 
 /// Disk size per replica, far more than the scenario's data needs.
 const DISK: &str = "32m";
+/// Enough space for a snapshot, but not for the new log segment that follows it.
+const ROOM_FOR_A_SNAPSHOT: u64 = 512 << 10;
 
 pub(super) fn run(directory: &Path) -> String {
     let mut fixture = Fixture::empty(directory, Settings::default());
@@ -24,7 +26,18 @@ pub(super) fn run(directory: &Path) -> String {
     fixture.steady = others.clone();
     fixture.responsive = vec![leader];
     let ballast = fixture.replicas.data_dir(leader).join("ballast");
-    fill(&ballast);
+
+    let file = fill(&ballast);
+    wait_until("the replica to report that snapshots fail", || {
+        alarm(&fixture, leader, "can't take a snapshot").filter(|reason| !reason.is_empty())
+    });
+    fixture.wait_for_change();
+    assert_eq!(halted(&fixture, leader).as_deref(), Some(""));
+
+    let length = file.metadata().expect("the file exists").len();
+    file.set_len(length - ROOM_FOR_A_SNAPSHOT)
+        .expect("the file shrinks");
+    drop(file);
     wait_until("the replica to report that it is halted", || {
         halted(&fixture, leader).filter(|reason| !reason.is_empty())
     });
@@ -58,7 +71,7 @@ pub(super) fn run(directory: &Path) -> String {
 }
 
 /// Writes a file until the disk is full.
-fn fill(path: &Path) {
+fn fill(path: &Path) -> File {
     let mut file = File::create(path).expect("the file is created");
     let mut block = vec![0xb5; 1 << 20];
     while !block.is_empty() {
@@ -69,15 +82,21 @@ fn fill(path: &Path) {
             Err(error) => panic!("{}: {error}", path.display()),
         }
     }
+    file
 }
 
-/// Returns the replica's halted alarm (empty if there is none), or `None` if it doesn't respond.
 fn halted(fixture: &Fixture, id: u64) -> Option<String> {
+    alarm(fixture, id, "is halted")
+}
+
+/// Returns the replica's alarm about `problem` (empty if there is none), or `None` if it doesn't
+/// respond.
+fn alarm(fixture: &Fixture, id: u64, problem: &str) -> Option<String> {
     let status: Value = fixture.replicas.status(&fixture.network, id)?;
     let mut alarms = status["alarms"]
         .as_array()?
         .iter()
         .filter_map(|alarm| alarm["message"].as_str());
-    let raised = alarms.find(|alarm| alarm.starts_with(&format!("replica {id} is halted")));
+    let raised = alarms.find(|alarm| alarm.starts_with(&format!("replica {id} {problem}")));
     Some(raised.unwrap_or_default().to_owned())
 }

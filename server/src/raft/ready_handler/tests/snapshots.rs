@@ -1,10 +1,11 @@
-//! Tests for snapshots taken concurrently with writes.
+//! Tests for snapshots that run concurrently with writes, or fail.
 
 use trimtab_registry::command::Command;
 use trimtab_registry::instance::Metadata;
 
 use super::super::super::snapshot::SnapshotTask;
 use super::*;
+use crate::raft::node::decode_snapshot_message;
 
 /// Returns a registration of nearly 4 KiB.
 fn large_command(number: usize) -> Command {
@@ -98,4 +99,93 @@ fn snapshot_is_retried_after_a_disk_failure() {
             .expect("works");
         assert!(handler.status().snapshot_index > 700);
     }
+}
+
+fn run_task(handler: &mut TestHandler, task: SnapshotTask) {
+    let done = Input::Snapshot(task.run());
+    handler.run_round([done], 0).expect("works");
+}
+
+/// Returns a single replica whose snapshot just failed on a disk that only has room for the log.
+fn with_failed_snapshot(disk: &Disk) -> TestHandler {
+    let (mut handler, task) = with_task(disk);
+    disk.set_free_space(1 << 20);
+    run_task(&mut handler, task);
+    handler
+}
+
+#[test]
+fn failing_snapshot_is_retried_with_backoff_while_writes_continue() {
+    let disk = Disk::default();
+    let mut handler = with_failed_snapshot(&disk);
+    let files = disk.files().len();
+
+    let mut retry_ticks = Vec::new();
+    for tick in 1..=1_820 {
+        handler.run_round([], 1).expect("works");
+        if let Some(task) = handler.due_snapshot_task() {
+            run_task(&mut handler, task);
+            retry_ticks.push(tick);
+        }
+        assert_eq!(handler.status().halted, None);
+    }
+    assert_eq!(retry_ticks, [20, 60, 140, 300, 620, 1_220, 1_820]);
+    assert_eq!(disk.files().len(), files, "retries should leave no files");
+    let error = handler.status().snapshot_error.expect("says why");
+    assert!(error.contains("no storage space"), "{error}");
+    propose_all(&mut handler, 800..810);
+
+    disk.heal();
+    handler.run_round([], 600).expect("works");
+    let task = handler.due_snapshot_task().expect("is due again");
+    run_task(&mut handler, task);
+    let status = handler.status();
+    assert_eq!(status.snapshot_index, status.applied);
+    assert_eq!(status.snapshot_error, None);
+}
+
+#[test]
+fn final_snapshot_skips_the_backoff() {
+    let disk = Disk::default();
+    let mut handler = with_failed_snapshot(&disk);
+    disk.heal();
+
+    let task = handler.final_snapshot_task().expect("is due");
+    run_task(&mut handler, task);
+    let status = handler.status();
+    assert_eq!(status.snapshot_index, status.applied);
+}
+
+#[test]
+fn failing_to_install_a_snapshot_halts_the_replica() {
+    let mut cluster = TestCluster::new();
+    let leader = cluster.leader();
+    let follower = cluster.others(leader)[0];
+    cluster.frozen = Some(follower);
+    for number in 0..1_000 {
+        drop(propose(cluster.at(leader), &format!("i{number}")));
+        cluster.settle();
+    }
+    let write = cluster.at(leader).due_snapshot_task().expect("is due");
+    run_task(cluster.at(leader), write);
+
+    cluster.frozen = None;
+    let read = (0..100).find_map(|_| {
+        cluster.tick();
+        cluster.at(leader).due_snapshot_task()
+    });
+    run_task(cluster.at(leader), read.expect("the follower needs it"));
+    let sent = cluster.at(leader).parts().transport.0.pop();
+    let message = sent.expect("the snapshot was sent");
+    let state = decode_snapshot_message(&message).expect("decodes");
+
+    cluster.disks[&follower].set_free_space(0);
+    let install = Input::Install {
+        from_disk: 10 + leader,
+        message: Box::new(message),
+        state: Box::new(state),
+    };
+    cluster.at(follower).run_round([install], 0).expect("works");
+    let reason = cluster.at(follower).status().halted.expect("is halted");
+    assert!(reason.contains(".snapshot"), "{reason}");
 }
