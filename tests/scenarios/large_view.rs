@@ -54,13 +54,13 @@ async fn view_above_4_mib_reaches_a_client_with_the_documented_limit() {
         let pairs = (0..8).map(|key| (key.to_string(), format!("{batch}{number:0499}")));
         pairs.collect()
     };
-    for batch in 0..3 {
-        let instances = (0..400).map(|number| RegisterRequest {
+    for batch in 0..6 {
+        let instances = (0..200).map(|number| RegisterRequest {
             service: "catalog".to_owned(),
             instance: Some(Instance {
                 id: format!("i{batch}-{number}"),
                 group: "v1".to_owned(),
-                address: format!("127.0.0.1:{}", number + 1),
+                address: format!("127.0.0.1:{}", batch * 200 + number + 1),
                 metadata: metadata(batch, number),
                 ..Instance::default()
             }),
@@ -69,8 +69,6 @@ async fn view_above_4_mib_reaches_a_client_with_the_documented_limit() {
                 seconds: 600,
                 nanos: 0,
             }),
-            // Instances may only share an address if they belong to the same process.
-            process_id: 1,
             ..RegisterRequest::default()
         });
         let request = RegisterBatchRequest {

@@ -75,6 +75,32 @@ async fn batch_registration_rejects_only_the_invalid_instances() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn batch_above_1_mib_is_rejected() {
+    let cluster = Cluster::start(1).await;
+    // Each registration takes a little over 4 KiB.
+    let batch = |count: u16| {
+        let requests = (0..count).map(|number| {
+            let mut request = request(&format!("i{number}"));
+            let instance = request.instance.get_or_insert_default();
+            instance.address = format!("127.0.0.1:{}", 4_000 + number);
+            let pairs = (0..8).map(|key| (key.to_string(), "x".repeat(500)));
+            instance.metadata = pairs.collect();
+            request
+        });
+        RegisterBatchRequest {
+            requests: requests.collect(),
+        }
+    };
+
+    let accepted = cluster.registration(1).register_batch(batch(250)).await;
+    accepted.expect("within the limit");
+
+    let rejected = cluster.registration(1).register_batch(batch(260)).await;
+    let status = rejected.expect_err("too large");
+    assert_eq!(status.code(), tonic::Code::OutOfRange, "{status:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn batched_instances_have_independent_leases() {
     let cluster = Cluster::start(1).await;
     let mut alike = request("i0");

@@ -133,8 +133,12 @@ pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// with a single byte.
 pub(crate) const HEADERS_MAX: usize = 64;
 
-/// Maximum size of a client message, enough for 10,000 leases with maximum-length names.
+/// Maximum size of a streamed message, enough for 10,000 leases with maximum-length names.
 pub(crate) const REQUEST_BYTES_MAX: usize = 4 << 20;
+
+/// Maximum size of a unary change. Kept small because the body is buffered before the quota is
+/// charged.
+pub(crate) const CHANGE_REQUEST_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum size of a read-only unary request. The largest valid request contains 64 names.
 pub(crate) const READ_REQUEST_BYTES_MAX: usize = 64 << 10;

@@ -30,7 +30,7 @@ pub enum AdmissionError {
     WrongHttpMethod(&'static str),
     #[error("request exceeds the limit of {HEADERS_MAX} headers")]
     TooManyHeaders,
-    #[error("request exceeds the limit of {0} bytes")]
+    #[error("request exceeds the limit of {0} bytes; split it into smaller requests")]
     TooLarge(usize),
     #[error("request has too many fields; split it into smaller requests or send less metadata")]
     TooManyFields,

@@ -21,7 +21,7 @@ use crate::convert::FRAME_HEADER_BYTES;
 use crate::net::admission::connection::ClassifiedRequest;
 use crate::net::admission::decoded_size::{self, Shape};
 use crate::net::admission::limits::{
-    JSON_REQUEST_BYTES_MAX, READ_REQUEST_BYTES_MAX, REQUEST_BYTES_MAX, REQUEST_TIMEOUT,
+    CHANGE_REQUEST_BYTES_MAX, JSON_REQUEST_BYTES_MAX, READ_REQUEST_BYTES_MAX, REQUEST_TIMEOUT,
 };
 use crate::net::admission::methods::{Api, Kind, Method};
 use crate::net::admission::rejection::AdmissionError;
@@ -83,7 +83,7 @@ where
         (Api::Grpc, Kind::Lookup | Kind::LongRead | Kind::Follow) => {
             read(body, READ_REQUEST_BYTES_MAX).await?
         }
-        (Api::Grpc, Kind::Change) => read(body, REQUEST_BYTES_MAX).await?,
+        (Api::Grpc, Kind::Change) => read(body, CHANGE_REQUEST_BYTES_MAX).await?,
         // Streams aren't buffered. Their decoders limit the size of each message instead.
         (Api::Grpc, Kind::Subscription(_) | Kind::Keepalive | Kind::Stream | Kind::Peer) => {
             return Ok(Body::new(body));
