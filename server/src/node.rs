@@ -7,12 +7,13 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -55,7 +56,7 @@ use crate::raft::storage::store::Storage;
 use crate::raft::transport::error::PeerError;
 use crate::raft::transport::runtime::RaftRuntime;
 use crate::raft::transport::{LocalReplica, Peers};
-use crate::tasks::Supervisor;
+use crate::tasks::{Supervisor, propagate_panic};
 
 pub mod bootstrap;
 mod event_dispatch;
@@ -63,6 +64,10 @@ mod ports;
 
 /// Grace period for in-flight requests during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a shutdown step may take before it's logged. This is longer than a leadership transfer
+/// and a final snapshot normally take.
+const SLOW_STEP_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// Why a replica failed to start.
 #[derive(Debug, thiserror::Error)]
@@ -324,7 +329,8 @@ impl Node {
             self.components.callers.poller.report_failure(error).await;
         }
 
-        self.components.cluster.raft.shutdown().await;
+        let disk = format!("disk I/O in {}", self.data_dir.display());
+        warn_if_slow(&disk, self.components.cluster.raft.shutdown()).await;
 
         self.stop_server.cancel();
         let abort = self.server.abort_handle();
@@ -333,10 +339,31 @@ impl Node {
             abort.abort();
         }
 
-        self.tasks.wait().await;
-        callers_file::write(&self.data_dir, &losses);
+        // The tasks save the callers file and drain the other ports.
+        let disk_or_clients = format!("{disk} or for clients to disconnect");
+        warn_if_slow(&disk_or_clients, self.tasks.wait()).await;
+
+        let data_dir = self.data_dir.clone();
+        let write = spawn_blocking(move || callers_file::write(&data_dir, &losses));
+        propagate_panic(warn_if_slow(&disk, write).await);
         self.components.net.audit.flush().await;
     }
+}
+
+/// Waits for a shutdown step and logs `waiting_for` if it's stuck.
+///
+/// There is no timeout, because blocked disk I/O can't be canceled.
+async fn warn_if_slow<T>(waiting_for: &str, step: impl Future<Output = T>) -> T {
+    let mut step = pin!(step);
+    if let Ok(output) = timeout(SLOW_STEP_THRESHOLD, &mut step).await {
+        return output;
+    }
+
+    warn!(
+        "shutdown is still waiting for {waiting_for} after {SLOW_STEP_THRESHOLD:?}; check the \
+         volume, or kill the process, which won't lose acknowledged changes"
+    );
+    step.await
 }
 
 fn open_storage(config: &Config, has_log: bool) -> Result<Storage, StorageError> {

@@ -14,7 +14,7 @@ use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_tests::eventually::{wait_at_most, wait_until};
 use trimtab_tests::harness::Harness;
 use trimtab_tests::instance::Instance;
-use trimtab_tests::process::{Process, user_command};
+use trimtab_tests::process::{Process, Signal, user_command};
 use trimtab_tests::proxy::Proxy;
 use trimtab_tests::registry::Registry;
 use trimtab_tests::traffic::Traffic;
@@ -207,4 +207,20 @@ fn replica_with_blocked_disk_serves_as_last_resort() {
     // Listing services must not depend on the Raft thread, which is blocked on disk I/O.
     let services = registry.run_at(&[id], &["services"]);
     assert!(services.stdout.contains("catalog"), "{}", services.stderr);
+}
+
+#[test]
+fn shutdown_logs_that_it_is_waiting_for_a_blocked_disk() {
+    let (mut registry, replicas) = start_replicas();
+    let volume = &replicas[0].volume;
+    volume.fsfreeze("--freeze");
+
+    registry.process(1).signal(Signal::TERM);
+    wait_until("a warning about the disk", || {
+        let log = registry.log(1);
+        log.contains("still waiting for disk I/O").then_some(())
+    });
+
+    volume.fsfreeze("--unfreeze");
+    assert_eq!(registry.wait(1).code(), Some(0));
 }
