@@ -9,8 +9,7 @@
 
 use std::sync::Arc;
 
-use trimtab_rollout::Queries;
-
+use self::query_file::QueryFile;
 use self::scrape::Scraper;
 use crate::callers::Callers;
 use crate::cluster::Cluster;
@@ -28,6 +27,7 @@ mod inspect_metrics;
 mod inspect_queries;
 pub(crate) mod principal;
 mod prometheus;
+mod query_file;
 mod revocation;
 mod rollback_target_guard;
 mod rollout_loop;
@@ -44,7 +44,7 @@ mod teardown_guard;
 pub(crate) struct Operations {
     scraper: Arc<Scraper>,
     prometheus: Arc<Prometheus>,
-    queries: Queries,
+    query_file: QueryFile,
     cluster: Arc<Cluster>,
     callers: Arc<Callers>,
     instances: Arc<Instances>,
@@ -67,7 +67,7 @@ impl Operations {
         let operations = Arc::new(Operations {
             scraper: Scraper::new(credentials, allows_loopback),
             prometheus: Arc::new(Prometheus::new(prometheus.url)),
-            queries: prometheus.queries,
+            query_file: QueryFile::new(prometheus.file, prometheus.queries),
             cluster: Arc::clone(cluster),
             callers: Arc::clone(callers),
             instances: Arc::clone(instances),

@@ -70,3 +70,42 @@ fn rollout_start_warns_of_a_failed_check() {
         started.stderr
     );
 }
+
+#[test]
+fn query_file_is_reloaded_unless_it_is_invalid() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("queries.toml");
+    let define = |name: &str| {
+        let entry = "must_not = 'fall'\nquery = 'x{group=\"{{release}}\"}[{{window}}]'";
+        std::fs::write(&file, format!("[{name}]\n{entry}")).unwrap();
+    };
+    define("orders");
+    // The check names each query even though Prometheus is unreachable.
+    let flags = [
+        format!("--prometheus=http://{}", unused_address()),
+        format!("--queries={}", file.display()),
+    ];
+    let registry = Harness::replicas(1).flags(&flags).spawn(TRIMTAB);
+    let _instance = registry.register("catalog", "v1", "a", "127.0.0.1:9001");
+    let checked_queries = || {
+        let report = registry.run(&["check", "catalog", "--output=json"]).stdout;
+        ["orders", "refunds"].map(|name| report.contains(&format!("query `{name}`")))
+    };
+    assert_eq!(checked_queries(), [true, false]);
+
+    define("refunds");
+    assert_eq!(checked_queries(), [false, true]);
+
+    std::fs::write(&file, "[orders").unwrap();
+    assert_eq!(checked_queries(), [false, true]);
+    wait_until("a warning", || {
+        let log = registry.log(1);
+        log.contains("failed to reload --queries").then_some(())
+    });
+
+    std::fs::remove_file(&file).unwrap();
+    assert_eq!(checked_queries(), [false, true]);
+
+    define("orders");
+    assert_eq!(checked_queries(), [true, false]);
+}

@@ -1,7 +1,7 @@
 //! Settings for PromQL queries in rollouts: `--prometheus` and the `--queries` file.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use http::Uri;
@@ -21,7 +21,9 @@ const DEFAULT_WINDOW: Duration = Duration::from_secs(60);
 pub struct PrometheusSettings {
     /// The instant query endpoint.
     pub(crate) url: Uri,
-    /// The queries available to rollouts. Empty unless `--prometheus` is set.
+    /// The `--queries` file, if any.
+    pub(crate) file: Option<PathBuf>,
+    /// The queries in that file on startup.
     pub(crate) queries: Queries,
 }
 
@@ -57,6 +59,7 @@ impl PrometheusSettings {
             )),
             (Some(url), Some(file)) => Ok(Self {
                 url: query_url(url)?,
+                file: Some(file.to_owned()),
                 queries: read_queries(file)?,
             }),
         }
@@ -82,7 +85,8 @@ fn redact_url(url: &str) -> &str {
     base.rsplit('@').next().unwrap_or(base)
 }
 
-fn read_queries(path: &Path) -> Result<Queries, ConfigError> {
+/// Reads and validates a `--queries` file.
+pub(crate) fn read_queries(path: &Path) -> Result<Queries, ConfigError> {
     let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
         path: path.to_owned(),
         source,

@@ -11,7 +11,7 @@ use trimtab_proto::v1::{
 use trimtab_registry::command::{Command, StartRollout};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::outcome::Outcome;
-use trimtab_rollout::Query;
+use trimtab_rollout::{Queries, Query};
 
 use crate::errors::from_invalid;
 use crate::operations::Operations;
@@ -41,12 +41,12 @@ impl Operations {
             return Ok(InspectQueriesResponse::default());
         };
 
-        let queries = self
-            .queries
+        let queries = self.query_file.read().await;
+        let inspections = queries
             .iter()
             .map(|(query_name, query)| self.inspect_query(query_name, query, &name, &control.name));
         Ok(InspectQueriesResponse {
-            queries: join_all(queries).await,
+            queries: join_all(inspections).await,
         })
     }
 
@@ -59,6 +59,7 @@ impl Operations {
         &self,
         client: &Principal,
         start: &StartRollout,
+        queries: &Queries,
     ) -> Result<Vec<String>, Status> {
         if start.plan.queries.is_empty() {
             return Ok(Vec::new());
@@ -79,8 +80,7 @@ impl Operations {
         };
 
         let mut inspections = Vec::new();
-        for (name, query) in self
-            .queries
+        for (name, query) in queries
             .iter()
             .filter(|(name, _)| start.plan.queries.contains(name))
         {

@@ -70,7 +70,7 @@ pub(crate) async fn run(operations: Arc<Operations>, term: u64) {
             propagate_panic(result);
         }
 
-        for target in due_queries(&operations) {
+        for target in due_queries(&operations).await {
             spawn_query(&operations, target, &mut tasks);
         }
         for decision in tick(&operations, term, &mut scrapes).await {
@@ -192,11 +192,19 @@ fn start_scrapes(operations: &Operations, mut targets: Vec<ScrapeTarget>, scrape
     }
 }
 
-fn due_queries(operations: &Operations) -> Vec<QueryTarget> {
+async fn due_queries(operations: &Operations) -> Vec<QueryTarget> {
     let registry = operations.cluster.raft.registry();
-    let queries = &operations.queries;
+    let uses_queries = registry
+        .rollouts()
+        .open()
+        .any(|rollout| !rollout.plan.queries.is_empty());
+    if !uses_queries {
+        return Vec::new();
+    }
+
+    let queries = operations.query_file.read().await;
     match operations.monitor.analysis.lock().as_mut() {
-        Some(controller) => controller.due_queries(&registry, queries, wall_clock::now()),
+        Some(controller) => controller.due_queries(&registry, &queries, wall_clock::now()),
         None => Vec::new(),
     }
 }

@@ -39,7 +39,8 @@ impl Operations {
             debug!(service = %canary.service, group = %canary.group, dry_run, "rollout requested");
         }
 
-        trimtab_rollout::check_queries(&command.plan, &self.queries).map_err(from_invalid)?;
+        let queries = self.query_file.read().await;
+        trimtab_rollout::check_queries(&command.plan, &queries).map_err(from_invalid)?;
         let import_warning = command
             .canaries
             .iter()
@@ -50,7 +51,7 @@ impl Operations {
                 "{reason}. A rollout cannot analyze those instances, so migrate or stop them first"
             )));
         }
-        let query_warnings = self.test_queries(&client, &command).await?;
+        let query_warnings = self.test_queries(&client, &command, &queries).await?;
 
         let requested_plan = command.plan.clone();
         let outcome = self
