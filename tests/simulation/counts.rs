@@ -21,6 +21,8 @@ pub(crate) struct Counts {
     pub(crate) applied: u64,
     pub(crate) terms: u64,
     pub(crate) operations: u64,
+    /// Reads that were checked against the commit index.
+    pub(crate) reads: u64,
     pub(crate) unanswered: u64,
     pub(crate) undecided: u64,
     /// Successful batch registrations.
@@ -95,6 +97,7 @@ impl Counts {
         self.applied += other.applied;
         self.terms += other.terms;
         self.operations += other.operations;
+        self.reads += other.reads;
         self.unanswered += other.unanswered;
         self.undecided += other.undecided;
         self.batch_registrations += other.batch_registrations;

@@ -35,6 +35,8 @@ pub(crate) const LOST_DISKS: u64 = 20;
 pub(crate) const ROLLING: u64 = 21;
 /// Turns `SLOW_DISKS` faults into complete stalls of up to 15 seconds (`blocked_disks.rs`).
 pub(crate) const BLOCKED_DISKS: u64 = 22;
+/// Replicas batch, reorder and replay their inputs while reads are checked (`reordering.rs`).
+pub(crate) const REORDERING: u64 = 23;
 
 impl World {
     /// Injects a random fault and schedules the next one.

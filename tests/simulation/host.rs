@@ -171,6 +171,8 @@ pub(crate) struct Host {
     leaderless_since: Option<u64>,
     /// Raft inputs queued during a disk stall, or `None` if the disk isn't stalled.
     blocked_inputs: Option<Vec<Input>>,
+    /// Raft inputs that join the next round.
+    queued_inputs: Vec<Input>,
     serving_check: ServingCheck,
     /// When to next ask peers whether this replica was removed. `removal` collects their responses.
     next_removal_check: u64,
@@ -258,6 +260,7 @@ impl Host {
             last_id: incarnation * 1_000_000,
             leaderless_since: Some(now),
             blocked_inputs: None,
+            queued_inputs: Vec::new(),
             serving_check: ServingCheck::default(),
             next_removal_check: 0,
             removal: RemovalConfirmations::default(),
@@ -354,15 +357,22 @@ impl Host {
 
     /// Handles a packet.
     pub(crate) fn take(&mut self, packet: Packet) -> Result<(), FatalError> {
+        self.queue(packet)?;
+        if self.queued_inputs.is_empty() {
+            return Ok(());
+        }
+        self.round(Vec::new(), 0)
+    }
+
+    /// Handles a packet, but leaves any work for Raft until the next round.
+    pub(crate) fn queue(&mut self, packet: Packet) -> Result<(), FatalError> {
         let input = match packet {
             Packet::Raft { disks, bytes, .. } => self.step(disks, bytes)?,
             Packet::Call(call) => self.serve(call),
             Packet::Response(Response { id, path, reply }) => self.relay(id, path, reply),
         };
-        match input {
-            Some(input) => self.round(vec![input], 0),
-            None => Ok(()),
-        }
+        self.queued_inputs.extend(input);
+        Ok(())
     }
 
     pub(crate) fn report(&mut self, report: Report) -> Result<(), FatalError> {
@@ -371,6 +381,9 @@ impl Host {
 
     /// Runs one round of the engine, and collects the results.
     fn round(&mut self, inputs: Vec<Input>, ticks: u32) -> Result<(), FatalError> {
+        let inputs = std::mem::take(&mut self.queued_inputs)
+            .into_iter()
+            .chain(inputs);
         if let Some(waiting) = &mut self.blocked_inputs {
             waiting.extend(inputs);
             return self.respond_to_pending();

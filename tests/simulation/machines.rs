@@ -1,6 +1,6 @@
 //! Replica machines, whose disks persist while their processes start, pause, crash and restart.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use trimtab_registry::name::ServiceName;
@@ -33,6 +33,8 @@ pub(crate) struct ReplicaMachine {
     pub(crate) host: Option<Host>,
     pub(crate) paused_until: u64,
     pub(crate) inbox: Vec<Event>,
+    /// The last Raft messages that arrived, with their senders.
+    pub(crate) recent_packets: VecDeque<(Node, Packet)>,
     /// Clock speed in parts per thousand, where 1,000 means no drift.
     rate: u64,
     leases_checked_at: u64,
@@ -65,6 +67,7 @@ impl ReplicaMachine {
             host: None,
             paused_until: 0,
             inbox: Vec::new(),
+            recent_packets: VecDeque::new(),
             rate: rng.between(1_000 - DRIFT_MAX, 1_000 + DRIFT_MAX),
             leases_checked_at: 0,
             bad_until: 0,
@@ -164,6 +167,7 @@ impl World {
             let is_timer = matches!(event, Event::Tick { .. } | Event::CheckLeases { .. });
             is_timer != timers_first
         });
+        self.reorder_inbox(replica, &mut waiting);
         for event in waiting {
             if matches!(event, Event::Tick { .. }) {
                 ticks += 1;

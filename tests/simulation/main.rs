@@ -43,6 +43,7 @@ mod planted;
 mod planted_bugs;
 mod policies;
 mod registry_rules;
+mod reordering;
 mod requests;
 mod rng;
 mod rolling;

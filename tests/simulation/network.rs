@@ -59,15 +59,7 @@ impl Network {
             rng.between(1, if stuck { LATE_MAX } else { DELAY_MAX })
         };
         let first = delay();
-        // Real connections never deliver duplicates, but Raft should tolerate them for everything
-        // except proposals.
-        let may_duplicate = matches!(
-            packet,
-            Packet::Raft {
-                is_proposal: false,
-                ..
-            }
-        );
+        let may_duplicate = packet.may_be_duplicated();
         let second = may_duplicate.then(&mut delay);
         let is_duplicated = may_duplicate && rng.per_mille(self.duplicated);
         [Some(first), second.filter(|_| is_duplicated)]

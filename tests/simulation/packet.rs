@@ -23,6 +23,8 @@ pub(crate) enum Node {
     Caller(usize),
     /// Adds, removes and replaces replicas.
     Operator,
+    /// Checks that linearizable reads are never stale.
+    Reader,
 }
 
 /// A standalone message. Packets may arrive in any order.
@@ -38,6 +40,14 @@ pub(crate) enum Packet {
     },
     Call(Call),
     Response(Response),
+}
+
+impl Packet {
+    /// Real connections never deliver duplicates, but Raft should tolerate them for everything
+    /// except proposals.
+    pub(crate) fn may_be_duplicated(&self) -> bool {
+        matches!(self, Self::Raft { is_proposal, .. } if !is_proposal)
+    }
 }
 
 /// A message on a watch stream. These messages arrive in order.

@@ -6,6 +6,7 @@ use crate::checker::{Verdict, check};
 use crate::counts::Counts;
 use crate::fleet::Lifecycle;
 use crate::history::{Model, Operation};
+use crate::packet::Node;
 use crate::planted::PlantedBug;
 use crate::world::{DRIFT_MAX, Event, World};
 
@@ -39,6 +40,7 @@ pub(crate) fn run(
     let start = world.begin();
     world.healed = false;
     world.at(world.now, Event::Fault);
+    world.at(world.now, Event::Actor(Node::Reader));
     world.start_rolling_updates();
     // Stepping back requires a baseline followed by 12 seconds of degradation.
     let more = if world.ledger.rollouts.has_incidents {

@@ -73,5 +73,6 @@ fn number_of(node: Node) -> u64 {
         Node::Script(number) => 1_000 + number as u64,
         Node::Caller(number) => 2_000 + number as u64,
         Node::Operator => 3_000,
+        Node::Reader => 4_000,
     }
 }

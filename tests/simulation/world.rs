@@ -11,7 +11,9 @@ use trimtab_server::raft::membership::Contact;
 
 use crate::callers::{Caller, CallerAction};
 use crate::counts::Counts;
-use crate::faults::{BLOCKED_DISKS, CRASHES, LOST_DISKS, MEMBERS, PAUSES, ROLLING, SLOW_DISKS};
+use crate::faults::{
+    BLOCKED_DISKS, CRASHES, LOST_DISKS, MEMBERS, PAUSES, REORDERING, ROLLING, SLOW_DISKS,
+};
 use crate::fleet::Instance;
 use crate::history::{Model, ObservedRoute, Routes};
 use crate::host::{Host, Setup};
@@ -190,6 +192,8 @@ impl World {
             _ if has_rollouts => 1 << CRASHES,
             _ => 0,
         };
+        // A stale read would mask the check that a planted bug is meant to exercise.
+        let never = target_bug.map_or(0, |_| 1 << REORDERING);
         // Maximum idle time between a script's requests, in milliseconds.
         let rest = [0, 0, 1_500, 5_000][rng.index(4)];
         let services = SERVICES.map(|name| ServiceName::parse(name).expect("a name"));
@@ -212,7 +216,7 @@ impl World {
             ledger: Ledger::new(),
             keepalives: KeepaliveLog::default(),
             counts: Counts::default(),
-            kinds: rng.number() | always,
+            kinds: (rng.number() | always) & !never,
             healed: true,
             flipped: None,
             operator: Operator::default(),
@@ -353,6 +357,8 @@ impl World {
 
     /// Drops packets in flight to a restarting replica, since connections don't outlive a process.
     pub(crate) fn drop_packets_to(&mut self, replica: ReplicaId) {
+        self.machines[machine_index(replica)].recent_packets.clear();
+
         let node = Node::Replica(replica);
         self.event_queue
             .retain(|_, event| !matches!(event, Event::Arrive { to, .. } if *to == node));
@@ -378,7 +384,7 @@ impl World {
                 let Event::Arrive { packet, .. } = event else {
                     return Ok(());
                 };
-                self.arrive(to, packet)
+                self.arrive(from, to, packet)
             }
             Event::SnapshotFinished { from, to, arrived } => {
                 let report = Report::SnapshotFinished { peer: to, arrived };
@@ -483,7 +489,7 @@ impl World {
             .map(Host::id)
     }
 
-    fn arrive(&mut self, to: Node, packet: Packet) -> Result<(), String> {
+    fn arrive(&mut self, from: Node, to: Node, packet: Packet) -> Result<(), String> {
         let mut out = Outbox::default();
         match (to, packet) {
             (Node::Replica(replica), packet) => {
@@ -492,7 +498,7 @@ impl World {
                 {
                     self.send_now(to, sender, connection_refused);
                 }
-                return self.with_host(replica, |host| host.take(packet));
+                return self.deliver(from, replica, packet);
             }
             (Node::Instance(number), Packet::Response(response)) => {
                 let instance = &mut self.fleet[number];
@@ -529,6 +535,7 @@ impl World {
             (Node::Operator, Packet::Response(response)) => {
                 return self.on_operator_response(response);
             }
+            (Node::Reader, Packet::Response(response)) => return self.check_read(&response),
             (Node::Script(number), Packet::Response(response)) => {
                 self.check_complete(number, &response)?;
                 let script = &mut self.scripts[number];
@@ -569,6 +576,7 @@ impl World {
                 let script = &mut self.scripts[number];
                 script.wake(self.now, self.moment, &mut self.rng, &mut out);
             }
+            Node::Reader => self.probe_read(),
             Node::Replica(_) | Node::Caller(_) | Node::Operator => {}
         }
         self.dispatch(node, out, 0);
