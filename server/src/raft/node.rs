@@ -53,6 +53,7 @@ mod divergence;
 mod fast_election;
 mod follower_progress;
 mod local_progress;
+mod reads;
 mod snapshots;
 
 use conf_change::UnconfirmedChange;
@@ -67,6 +68,8 @@ pub struct Replica {
     node: RawNode<Log>,
     disk_id: u64,
     incarnation: u64,
+    /// Number of read index requests issued or received, including retries.
+    read_requests: u64,
     registry: Registry,
     members: Arc<Members>,
     log_hashes: LogHashes,
@@ -149,6 +152,7 @@ impl Replica {
             node,
             disk_id: config.disk_id,
             incarnation: config.incarnation,
+            read_requests: 0,
             registry: state.registry,
             members: Arc::default(),
             log_hashes,
@@ -252,10 +256,15 @@ impl Replica {
                 // commit index.
                 message.commit = self.commit();
             }
-            // A follower forwarded this proposal, but we're no longer the leader. Raft would relay
-            // it to the new leader. Drop it instead, because a proposal has no effect in a later
-            // term.
-            MessageType::MsgPropose if self.role() != Role::Leader => return Ok(()),
+            // A follower forwarded this request, but we're no longer the leader. Raft would relay
+            // it under the follower's ID, which the new leader rejects.
+            MessageType::MsgPropose | MessageType::MsgReadIndex if self.role() != Role::Leader => {
+                return Ok(());
+            }
+            MessageType::MsgReadIndex => {
+                self.step_read_index(message);
+                return Ok(());
+            }
             // Decode the snapshot before Raft sees it, so that a corrupt one can't replace the good
             // one on disk.
             MessageType::MsgSnapshot => {
@@ -359,34 +368,6 @@ impl Replica {
 
         let message = proposal_message(self.id(), entries);
         self.node.step(message).map_err(|_| ProposalDropped::Full)
-    }
-
-    /// Requests the index that a linearizable read must wait for. Raft may silently drop the
-    /// request, so retry with the same ID.
-    pub fn read_index(&mut self, read: u64) {
-        // Tag the read with this process's random ID (`incarnation`). Read IDs start over after a
-        // restart, so a late response to the previous process could otherwise supply a stale index.
-        let context = [self.incarnation, read].map(u64::to_le_bytes);
-        self.node.read_index(context.concat());
-    }
-
-    /// Extracts the read ID from a [`Replica::read_index`] context, or returns `None` if another
-    /// process issued the read.
-    fn local_read_id(&self, context: &[u8]) -> Option<u64> {
-        let (incarnation, read) = context.split_first_chunk()?;
-        if u64::from_le_bytes(*incarnation) != self.incarnation {
-            return None;
-        }
-        read.try_into().ok().map(u64::from_le_bytes)
-    }
-
-    /// Returns whether Raft can currently serve a read index request.
-    pub fn can_read(&self) -> bool {
-        match self.role() {
-            Role::Leader => self.node.raft.commit_to_current_term(),
-            Role::Follower => self.leader_id() != ReplicaId::NONE,
-            Role::Candidate => false,
-        }
     }
 
     pub fn report_unreachable(&mut self, peer: ReplicaId) {

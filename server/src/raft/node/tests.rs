@@ -6,6 +6,7 @@ mod divergence;
 mod fast_election;
 mod late_rejection;
 mod members;
+mod stale_reads;
 
 use super::super::entry::encode_command;
 use super::super::testing::register;
