@@ -185,8 +185,10 @@ impl Replica {
     /// Advances Raft's logical clock by one tick.
     pub fn tick(&mut self) {
         self.peer_activity.tick();
-        self.node.tick();
-        self.accelerate_election();
+        if !self.must_save_before_campaigning() {
+            self.node.tick();
+            self.accelerate_election();
+        }
         self.tick_fast_election();
         self.divergence.tick();
         self.ticks_to_snapshot = self.ticks_to_snapshot.saturating_sub(1);
@@ -221,10 +223,21 @@ impl Replica {
 
     /// Starts an election without waiting for the election timeout.
     pub fn campaign(&mut self) {
+        if self.must_save_before_campaigning() {
+            return;
+        }
+
         // If Raft declines to campaign, the replica tries again after its election timeout.
         if let Err(error) = self.node.campaign() {
             tracing::debug!(%error, "failed to start an election");
         }
+    }
+
+    /// A sole voter wins its election immediately, and Raft panics if a new leader has unsaved
+    /// entries (<https://github.com/tikv/raft-rs/issues/489>).
+    fn must_save_before_campaigning(&self) -> bool {
+        let has_unsaved_entries = self.node.raft.raft_log.persisted < self.last_index();
+        has_unsaved_entries && self.role() != Role::Leader && self.node.raft.prs().is_singleton()
     }
 
     /// Overrides the randomized election timeout until Raft next resets it, so that simulations are
@@ -265,6 +278,7 @@ impl Replica {
                 self.step_read_index(message);
                 return Ok(());
             }
+            MessageType::MsgTimeoutNow if self.must_save_before_campaigning() => return Ok(()),
             // Decode the snapshot before Raft sees it, so that a corrupt one can't replace the good
             // one on disk.
             MessageType::MsgSnapshot => {

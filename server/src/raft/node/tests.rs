@@ -397,6 +397,50 @@ fn isolated_leader_does_not_serve_reads() {
 }
 
 #[test]
+fn sole_voter_saves_its_former_leaders_entries_before_campaigning() {
+    fn from_former_leader(kind: MessageType) -> Message {
+        let mut message = Message {
+            from: 2,
+            to: 1,
+            term: 2,
+            ..Message::default()
+        };
+        message.set_msg_type(kind);
+        message
+    }
+
+    let triggers: [fn(&mut Replica); 3] = [
+        |replica| (0..20).for_each(|_| replica.tick()),
+        |replica| replica.report_process_exited(ReplicaId(2)),
+        |replica| {
+            let handover = from_former_leader(MessageType::MsgTimeoutNow);
+            replica.step(12, handover).expect("is accepted");
+        },
+    ];
+    for trigger in triggers {
+        let mut cluster = Cluster::new(1, 1_000, 100);
+        cluster.settle();
+        let last = cluster.at(1).last_index();
+        let append = Message {
+            index: last,
+            log_term: 1,
+            entries: vec![Entry {
+                index: last + 1,
+                term: 2,
+                ..Entry::default()
+            }],
+            ..from_former_leader(MessageType::MsgAppend)
+        };
+        cluster.at(1).step(12, append).expect("is accepted");
+        assert_eq!(cluster.at(1).last_index(), last + 1);
+
+        trigger(cluster.at(1));
+        cluster.settle();
+        cluster.wait_for_leader(&[1]);
+    }
+}
+
+#[test]
 fn messages_from_id_0_and_from_the_replica_itself_are_rejected() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     for from in [0, 1] {
