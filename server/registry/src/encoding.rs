@@ -91,7 +91,6 @@ impl Snapshot {
             applied: self.applied.to_wire(),
             cluster_version: self.cluster_version,
             outcome_hash: self.outcome_hash.to_wire(),
-            newest_ended_lease: self.newest_ended_lease.0,
             services: Vec::new(),
             cluster: self.cluster.to_wire(),
             rollouts: self.rollouts.to_wire(),

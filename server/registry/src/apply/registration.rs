@@ -222,7 +222,6 @@ impl Registry {
         name: &ServiceName,
         ids: &[&InstanceId],
     ) -> Vec<Event> {
-        let mut newest_ended_lease = self.newest_ended_lease;
         let Some((service, addresses)) = self.service_with_addresses(name) else {
             return Vec::new();
         };
@@ -234,7 +233,6 @@ impl Registry {
                 addresses.remove(&service.name, &instance);
                 service.remove_group_if_unused(instance.group());
                 let key = instance.lease_key(&service.name);
-                newest_ended_lease = newest_ended_lease.max(key.lease);
                 events.push(Event::LeaseEnded { key });
                 instances.push(instance);
             }
@@ -250,16 +248,18 @@ impl Registry {
 
         service.revision = at.revision();
         events.extend(service.change_event());
-        self.newest_ended_lease = newest_ended_lease;
         self.remove_if_ended(name);
         events
     }
 
-    /// Rejects a delayed registration that would overwrite a newer registration or resurrect a
-    /// removed instance.
+    /// Rejects a delayed registration that would overwrite a newer registration.
     ///
     /// The check compares revisions, not process identities or clocks. A rejected process is
     /// therefore never locked out, because its retry starts from a newer revision.
+    ///
+    /// A delayed registration can bring back an instance that has since left, until its TTL ends.
+    /// Ruling that out would take a tombstone per instance, or let one instance's churn block
+    /// another's registration.
     fn check_not_overtaken(
         &self,
         request: &Register,
@@ -272,7 +272,7 @@ impl Registry {
         let service = self.service(&request.service);
         for id in iter::once(&request.instance.id).chain(others.iter().map(|other| &other.id)) {
             let current = service.and_then(|service| service.instance(id));
-            if current.map_or(self.newest_ended_lease, |instance| instance.lease) > started {
+            if current.is_some_and(|instance| instance.lease > started) {
                 let description = format!("register instance {id} of {}", request.service);
                 return Err(Rejection::Overtaken { description });
             }

@@ -23,7 +23,6 @@ pub struct Snapshot {
     pub(crate) applied: Position,
     pub(crate) cluster_version: u32,
     pub(crate) outcome_hash: OutcomeHash,
-    pub(crate) newest_ended_lease: Revision,
     pub(crate) services: Vec<Arc<Service>>,
     pub(crate) cluster: Arc<ClusterState>,
     pub(crate) rollouts: Vec<Arc<Rollout>>,
@@ -115,7 +114,6 @@ impl Registry {
             applied: self.applied,
             cluster_version: self.cluster_version,
             outcome_hash: self.outcome_hash,
-            newest_ended_lease: self.newest_ended_lease,
             services: self.services.values().cloned().collect(),
             cluster: Arc::clone(&self.cluster),
             rollouts: self
@@ -137,7 +135,6 @@ impl Registry {
             applied,
             cluster_version,
             outcome_hash,
-            newest_ended_lease,
             ..
         } = snapshot;
         let cluster = Arc::clone(&snapshot.cluster);
@@ -148,7 +145,6 @@ impl Registry {
             applied,
             cluster_version,
             outcome_hash,
-            newest_ended_lease,
             addresses: AddressIndex::from_services(services.values().map(Arc::as_ref)),
             services,
             cluster,

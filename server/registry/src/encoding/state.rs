@@ -44,7 +44,6 @@ message!(Snapshot {
     4 cluster: Option<Wire<ClusterState>> = [message, optional],
     5 rollouts: Vec<Wire<Rollout>> = [message, repeated],
     6 outcome_hash: Option<Wire<OutcomeHash>> = [message, optional],
-    7 newest_ended_lease: u64 = [uint64],
 });
 
 message!(OutcomeHash {

@@ -13,7 +13,7 @@ use imbl::OrdMap;
 
 use crate::model::cluster_changes::ClusterState;
 use crate::model::name::ServiceName;
-use crate::model::revision::{Position, Revision};
+use crate::model::revision::Position;
 use crate::model::service::Service;
 use crate::model::state::address_index::AddressIndex;
 use crate::model::state::cluster_version::FIRST;
@@ -31,10 +31,6 @@ pub struct Registry {
     pub(crate) applied: Position,
     pub(crate) cluster_version: u32,
     pub(crate) outcome_hash: OutcomeHash,
-    /// The highest lease revision among all removed instances. A registration that started before
-    /// this revision is rejected, because it could bring a removed instance back. Tracking one
-    /// revision avoids keeping a tombstone for every removed instance.
-    pub(crate) newest_ended_lease: Revision,
     pub(crate) services: OrdMap<ServiceName, Arc<Service>>,
     pub(crate) addresses: AddressIndex,
     pub(crate) cluster: Arc<ClusterState>,
@@ -47,7 +43,6 @@ impl Default for Registry {
             applied: Position::default(),
             cluster_version: FIRST,
             outcome_hash: OutcomeHash::default(),
-            newest_ended_lease: Revision::default(),
             services: OrdMap::new(),
             addresses: AddressIndex::default(),
             cluster: Arc::default(),

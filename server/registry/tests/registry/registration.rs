@@ -51,6 +51,24 @@ fn dark_stays_dark_when_the_weighted_group_is_empty() {
 }
 
 #[test]
+fn only_a_newer_registration_of_the_same_instance_aborts_one() {
+    let mut world = World::with(&[("v1", 1)]);
+    let mut delayed = register("s", "v1", "new");
+    if let Command::Register(request) = &mut delayed {
+        request.started = Some(world.registry.applied().revision());
+    }
+
+    for name in ["noisy", "s"] {
+        let lease = world.register(name, "v1", "churning");
+        world.apply(&deregister(lease)).unwrap();
+    }
+    world.apply(&delayed).unwrap();
+
+    let rejection = world.rejected(&delayed);
+    assert!(matches!(rejection, Rejection::Overtaken { .. }));
+}
+
+#[test]
 fn registration_returns_its_lease_and_events() {
     let mut world = World::default();
     let outcome = world.apply(&register("s", "v1", "a")).unwrap();
