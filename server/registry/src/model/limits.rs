@@ -29,8 +29,14 @@ pub const DRAINS_MAX: usize = 1_000;
 /// Maximum number of operator requests kept per service to detect retries. Beyond 10,000 services,
 /// each one keeps fewer.
 pub const REQUESTS_MAX: usize = 100;
-/// The maximum number of rollouts that are live or can still step back.
-pub const ANALYZED_ROLLOUTS_MAX: usize = 1_000;
+/// Number of live rollouts at which no more can start. At 2,000 deploys an hour, this allows each
+/// one 30 minutes.
+pub const LIVE_ROLLOUTS_MAX: usize = 1_000;
+/// Number of completed rollouts in their hour of monitoring at which no more can start.
+pub const MONITORED_ROLLOUTS_MAX: usize = 3_000;
+/// The maximum number of rollouts under analysis. Either kind can exceed its own limit, because a
+/// rollout is never kept from completing or stepping back.
+pub const ANALYZED_ROLLOUTS_MAX: usize = LIVE_ROLLOUTS_MAX + MONITORED_ROLLOUTS_MAX;
 /// Maximum number of finished rollouts retained per service.
 pub const ENDED_ROLLOUTS_MAX: usize = 10;
 /// Maximum number of finished rollouts retained across all services.

@@ -1,14 +1,14 @@
 //! Tests for how rollouts interact with other commands.
 
 use trimtab_registry::command::{Change, Command, StartRollout, UpdateRollout};
-use trimtab_registry::limits::{ANALYZED_ROLLOUTS_MAX, GROUPS_MAX};
+use trimtab_registry::limits::{GROUPS_MAX, LIVE_ROLLOUTS_MAX, MONITORED_ROLLOUTS_MAX};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::RollbackBlocked;
 use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Cause, Move, Plan, State};
 
 use crate::rollback::rollback_blocked;
-use crate::rollout::{start, start_request, update_request, update_rollout};
+use crate::rollout::{move_request, start, start_request, update_request, update_rollout};
 use crate::world::*;
 
 fn abort_v2() -> Command {
@@ -235,13 +235,53 @@ fn complete_with_timers(world: &mut World, name: &str, count: usize) {
 #[test]
 fn teardown_timers_do_not_count_toward_the_rollout_limit() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
-    for number in 0..ANALYZED_ROLLOUTS_MAX / 20 {
+    for number in 0..LIVE_ROLLOUTS_MAX / 20 {
         complete_with_timers(&mut world, &format!("busy{number}"), 20);
     }
-    assert_eq!(
-        world.registry.rollouts().open().len(),
-        ANALYZED_ROLLOUTS_MAX
-    );
+    assert_eq!(world.registry.rollouts().open().len(), LIVE_ROLLOUTS_MAX);
+    world.apply(&start(&[("s", "v2")])).unwrap();
+}
+
+/// Creates a service and starts a rollout with a single step.
+fn start_in_new_service(world: &mut World, name: &str) {
+    for release in ["v1", "v2"] {
+        world.register(name, release, &format!("{name}-{release}"));
+    }
+    let mut request = start_request(&[(name, "v2")]);
+    request.plan.steps = vec![5_000];
+    world.apply(&Command::StartRollout(request)).unwrap();
+}
+
+fn move_rollout(world: &mut World, name: &str, to: Move) {
+    let request = move_request(&world.registry, name, to);
+    world.apply(&Command::MoveRollout(request)).unwrap();
+}
+
+#[test]
+fn rollout_stops_counting_as_live_when_it_completes() {
+    let mut world = World::with(&[("v1", 1), ("v2", 1)]);
+    for number in 0..LIVE_ROLLOUTS_MAX {
+        start_in_new_service(&mut world, &format!("busy{number}"));
+    }
+    let rejection = world.rejected(&start(&[("s", "v2")])).to_string();
+    assert!(rejection.contains("limit of 1000"), "{rejection}");
+
+    move_rollout(&mut world, "busy0", Move::Advance);
+    world.apply(&start(&[("s", "v2")])).unwrap();
+}
+
+#[test]
+fn monitored_rollouts_have_their_own_limit() {
+    let mut world = World::with(&[("v1", 1), ("v2", 1)]);
+    for number in 0..MONITORED_ROLLOUTS_MAX {
+        let name = format!("busy{number}");
+        start_in_new_service(&mut world, &name);
+        move_rollout(&mut world, &name, Move::Advance);
+    }
+    let rejection = world.rejected(&start(&[("s", "v2")])).to_string();
+    assert!(rejection.contains("hour of monitoring"), "{rejection}");
+
+    move_rollout(&mut world, "busy0", Move::Finalize);
     world.apply(&start(&[("s", "v2")])).unwrap();
 }
 

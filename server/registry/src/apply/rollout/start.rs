@@ -11,7 +11,7 @@ use crate::apply::routing::check_service_list;
 use crate::apply::shift::check_groups;
 use crate::model::command::{Change, NewCanary, Share, StartRollout, Target, Undo};
 use crate::model::event::Event;
-use crate::model::limits::ANALYZED_ROLLOUTS_MAX;
+use crate::model::limits::{LIVE_ROLLOUTS_MAX, MONITORED_ROLLOUTS_MAX};
 use crate::model::name::ServiceName;
 use crate::model::notice::Verb;
 use crate::model::outcome::{Outcome, Output, RouteUpdate};
@@ -176,16 +176,19 @@ impl Registry {
     pub(super) fn check_rollout_limit(&self) -> Result<(), Rejection> {
         // Only count rollouts that are under analysis. A completed rollout can wait weeks for its
         // teardown, and shouldn't keep other services from starting rollouts.
-        let analyzed = self
-            .rollouts
-            .open()
-            .filter(|rollout| rollout.is_under_analysis());
-        if analyzed.count() < ANALYZED_ROLLOUTS_MAX {
+        let live = self.rollouts.open().filter(|rollout| rollout.is_live());
+        let monitored = self.rollouts.open().filter(|rollout| rollout.can_step_back);
+        let (kind, limit) = if live.count() >= LIVE_ROLLOUTS_MAX {
+            ("in progress", LIVE_ROLLOUTS_MAX)
+        } else if monitored.count() >= MONITORED_ROLLOUTS_MAX {
+            ("in their hour of monitoring", MONITORED_ROLLOUTS_MAX)
+        } else {
             return Ok(());
-        }
+        };
+
         Err(Rejection::Full {
-            description: "the number of active rollouts".to_owned(),
-            limit: ANALYZED_ROLLOUTS_MAX as u64,
+            description: format!("the number of rollouts {kind}"),
+            limit: limit as u64,
             remedy: "wait for one to finish".to_owned(),
             verb: Some(Verb::ListRollouts),
         })
