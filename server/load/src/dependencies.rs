@@ -11,8 +11,9 @@ use crate::rate::Rate;
 
 /// Maximum number of tracked dependencies, at under a kilobyte each.
 ///
-/// The limit is needed because callers can report arbitrary service names.
-pub const DEPENDENCIES_MAX: usize = 30_000;
+/// The limit is needed because callers can report arbitrary service names. It allows 10,000
+/// services to call 10 others each, while half of them run two releases.
+pub const DEPENDENCIES_MAX: usize = 150_000;
 
 /// How long a dependency is kept after its last report.
 const RETENTION: Duration = Duration::from_secs(600);
@@ -70,6 +71,8 @@ struct DependencyTraffic {
     total: Requests,
     /// Recent reports, oldest first.
     window: VecDeque<Slot>,
+    /// Monotonic time by which the last error has left the window.
+    errors_until: Duration,
 }
 
 /// The merged reports of one [`SLOT_LENGTH`].
@@ -210,14 +213,15 @@ impl Dependencies {
         let mut messages = Vec::new();
         for ((source, service), entry) in &self.entries {
             let release = source.release.as_ref();
-            let recent = entry.recent(now);
             let is_selected = match selection {
                 Selection::CalledBy(_) => {
                     release.is_some_and(|caller| callers.contains(&caller.service))
                 }
-                Selection::AllRecent => recent.requests > 0,
+                Selection::AllRecent => entry.recent(now).requests > 0,
             };
-            if !is_selected && recent.errors == 0 {
+            // Every poll scans the whole table, so avoid summing the windows of healthy entries.
+            let has_errors = now < entry.errors_until && entry.recent(now).errors > 0;
+            if !is_selected && !has_errors {
                 continue;
             }
 
@@ -230,7 +234,7 @@ impl Dependencies {
                 service: service.to_string(),
                 is_verified: source.is_verified,
                 total: Some(entry.total.to_message()),
-                recent: Some(recent.to_message()),
+                recent: Some(entry.recent(now).to_message()),
             });
         }
         messages
@@ -240,6 +244,10 @@ impl Dependencies {
 impl DependencyTraffic {
     fn record(&mut self, now: Duration, requests: Requests) {
         self.total = self.total.combine(requests, u64::wrapping_add);
+        if requests.errors > 0 {
+            self.errors_until = self.errors_until.max(now + LOAD_WINDOW);
+        }
+
         self.window.retain(|slot| slot.start + LOAD_WINDOW > now);
         match self.window.back_mut() {
             Some(slot) if slot.start + SLOT_LENGTH > now => {

@@ -6,6 +6,7 @@
 )]
 
 mod causes;
+mod dependencies;
 mod service;
 
 use trimtab_load::findings::FindingKind;
