@@ -30,6 +30,7 @@ mod forwarding;
 mod group_by_name;
 mod identities;
 mod invalid_requests;
+mod large_fleet;
 mod large_view;
 mod latencies;
 mod liveness;

@@ -19,6 +19,7 @@ use std::time::Duration;
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::view::ServiceView;
 
+pub(crate) use self::checks::ERROR_RATE_THRESHOLD;
 use self::excess::Excess;
 use self::requests::{RequestWindow, Scope};
 use crate::load::LOAD_WINDOW;

@@ -5,11 +5,14 @@ use std::collections::{BTreeMap, HashMap};
 use trimtab_proto::internal::v1::{
     DependencyTotals, LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals,
 };
+use trimtab_registry::name::ServiceName;
 use trimtab_registry::replica::ReplicaId;
 
 use crate::causes::FailedRequests;
 use crate::dependencies::Requests;
+use crate::findings::ERROR_RATE_THRESHOLD;
 use crate::load::parse_target_group;
+use crate::rate::{FAILURES_MIN, Rate};
 use crate::samples::Samples;
 use crate::service_load::{ClusterLoad, Routing, ServiceLoad};
 use crate::table::Table;
@@ -160,6 +163,29 @@ impl Poll {
             }
         }
         failed
+    }
+
+    /// Returns the services whose recent errors may be enough for a service-wide alarm.
+    ///
+    /// This overestimates error rates, because replicas usually omit dependencies without errors.
+    pub fn failing_services(&self) -> Vec<ServiceName> {
+        let mut rates = BTreeMap::<&str, Rate>::new();
+        for row in self.dependencies.values().flat_map(HashMap::values) {
+            let recent = Requests::from_message(row.recent);
+            let rate = rates.entry(row.service.as_str()).or_default();
+            *rate = rate.merge(Rate {
+                requests: recent.requests,
+                faults: recent.errors,
+            });
+        }
+
+        rates
+            .into_iter()
+            .filter(|(_, rate)| {
+                rate.faults >= FAILURES_MIN && rate.fraction() >= ERROR_RATE_THRESHOLD
+            })
+            .filter_map(|(service, _)| service.parse().ok())
+            .collect()
     }
 
     /// Returns the replicas that didn't respond.

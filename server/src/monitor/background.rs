@@ -18,7 +18,7 @@ use trimtab_load::recent_history::LongWindows;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_proto::screens::v1alpha1::{LoadHistory, TimelineKind};
-use trimtab_proto::v1::{Alarm, AlarmKind, DescribeResponse};
+use trimtab_proto::v1::{Alarm, AlarmKind, DescribeResponse, Severity};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
@@ -56,6 +56,12 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 struct RefreshRate {
     minimum: Duration,
     per_service: Duration,
+}
+
+impl RefreshRate {
+    fn interval(self, services: usize) -> Duration {
+        self.minimum.max(self.per_service * services as u32)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -112,9 +118,44 @@ impl Monitor {
                 return;
             };
             let next = next_refresh_at(&status, IDLE_REFRESH_RATE);
+            let mut next_check = status.started_at + IDLE_REFRESH_RATE.minimum;
             drop(status);
+
+            // With thousands of services, refreshes are too far apart to notice an incident in
+            // time, so check the failing services in between.
+            while next_check < next {
+                sleep_until(next_check).await;
+                let started_at = Instant::now();
+                let Ok(checked) = self.check_failing_services().await else {
+                    return;
+                };
+                next_check = started_at + IDLE_REFRESH_RATE.interval(checked);
+            }
             sleep_until(next).await;
         }
+    }
+
+    /// Updates the cached status of the services that have many errors or an urgent alarm, and
+    /// returns how many there are.
+    async fn check_failing_services(&self) -> Result<usize, Status> {
+        let mut names = self.callers.poll_failing_services(LOAD_TIMEOUT).await;
+
+        let _guard = self.state.refresh_lock.lock().await;
+        let Some(last) = self.last_status() else {
+            return Ok(0);
+        };
+        for alarm in last.all_alarms().filter(|alarm| is_urgent(alarm)) {
+            // Alarms about the registry have no service.
+            names.extend(ServiceName::parse(&alarm.service).ok());
+        }
+        names.sort_unstable();
+        names.dedup();
+
+        if !names.is_empty() {
+            let status = self.update_status(&last, &names).await?;
+            self.publish_status(status);
+        }
+        Ok(names.len())
     }
 
     /// Polls every replica and records the load history until canceled.
@@ -182,9 +223,14 @@ impl Monitor {
             return Ok(last);
         }
 
-        let mut status = self.gather_status().await?;
+        let status = self.gather_status().await?;
+        Ok(self.publish_status(status))
+    }
+
+    /// Caches `status` and publishes any alarm transitions. The caller must hold `refresh_lock`.
+    fn publish_status(&self, mut status: RegistryStatus) -> Arc<RegistryStatus> {
         let mut tracker = self.state.alarms.lock();
-        let changes = tracker.update(status.at, status.all_alarms());
+        let changes = tracker.update(status.checked_at, status.all_alarms());
         for service in &mut status.services {
             tracker.add_start_times(&mut service.alarms);
         }
@@ -196,10 +242,10 @@ impl Monitor {
             self.publish_change(&AlarmChange {
                 change,
                 alarm,
-                at: status.at,
+                at: status.checked_at,
             });
         }
-        Ok(status)
+        status
     }
 
     fn publish_change(&self, transition: &AlarmChange) {
@@ -228,7 +274,7 @@ impl Monitor {
         let tracker = self.state.alarms.lock();
         let at = self
             .last_status()
-            .map_or(Timestamp::UNIX_EPOCH, |status| status.at);
+            .map_or(Timestamp::UNIX_EPOCH, |status| status.checked_at);
         for alarm in tracker.firing().cloned() {
             // Sending can't fail, because `receiver` is still in scope.
             let _ = sender.send(AlarmChange {
@@ -307,8 +353,16 @@ impl Monitor {
 
 /// Returns when `last` becomes due for a refresh at `rate`.
 fn next_refresh_at(last: &RegistryStatus, rate: RefreshRate) -> Instant {
-    let interval = rate
-        .minimum
-        .max(rate.per_service * last.services.len() as u32);
-    last.started_at + interval
+    last.started_at + rate.interval(last.services.len())
+}
+
+/// Returns whether the alarm's service must be checked between refreshes.
+///
+/// This includes every alarm that the webhook holds back until a later check confirms it.
+fn is_urgent(alarm: &Alarm) -> bool {
+    alarm.severity() == Severity::Critical
+        || matches!(
+            alarm.kind(),
+            AlarmKind::ReleaseHighErrorRate | AlarmKind::FailoverUnavailable
+        )
 }

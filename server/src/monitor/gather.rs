@@ -42,6 +42,8 @@ enum Scope {
     /// Up to `limit` services whose names sort after `after`. Replicas return only totals, since
     /// full lists would be too large.
     Page { after: String, limit: usize },
+    /// Up to a page of services, selected by name. Replicas return only totals.
+    Named(Vec<ServiceName>),
 }
 
 /// The services in a scope at a single revision. The vectors are parallel, with one entry per
@@ -178,21 +180,37 @@ impl Monitor {
         ));
         alarms::sort(&mut alarms);
 
-        let mut services: Vec<_> = facts
-            .services
-            .iter()
-            .map(|service| describe(service, &facts))
-            .collect();
-        self.explain_incidents(&mut services, self.last_status().as_deref(), &facts);
-
         let last = facts.services.last();
         let next = last.and_then(|last| facts.registry.services_after(last.name.as_str()).next());
         Ok(DescribeAllResponse {
-            services,
+            services: self.describe_page(&facts),
             more: next.is_some(),
             possibly_stale: facts.possibly_stale,
             alarms,
         })
+    }
+
+    /// Like [`Self::describe_all`], but for those of `names` that exist.
+    pub(super) async fn describe_named(
+        &self,
+        names: &[ServiceName],
+    ) -> Result<Vec<DescribeResponse>, Status> {
+        let mut services = Vec::new();
+        for page in names.chunks(SERVICES_PER_PAGE_MAX as usize) {
+            let (facts, _) = self.gather(Scope::Named(page.to_vec())).await?;
+            services.extend(self.describe_page(&facts));
+        }
+        Ok(services)
+    }
+
+    fn describe_page(&self, facts: &Facts) -> Vec<DescribeResponse> {
+        let mut services: Vec<_> = facts
+            .services
+            .iter()
+            .map(|service| describe(service, facts))
+            .collect();
+        self.explain_incidents(&mut services, self.last_status().as_deref(), facts);
+        services
     }
 
     /// Annotates the alarms in `services` with causes and symptoms. `others` supplies the alarms
@@ -246,6 +264,7 @@ impl Monitor {
             Scope::One(_) => (TablePeriod::Recent, false),
             // Checking certificates is slow with many clients, so only do it for the first page.
             Scope::Page { after, .. } => (TablePeriod::Unspecified, after.is_empty()),
+            Scope::Named(_) => (TablePeriod::Unspecified, false),
         };
         let first_revision = revisions.first().copied();
         let ((callers, analyzed_rollout), load, replica_alarms) = tokio::join!(
@@ -256,7 +275,7 @@ impl Monitor {
 
         let describe_lock = match scope {
             Scope::One(_) => Some(self.describe_lock.lock().await),
-            Scope::Page { .. } => None,
+            Scope::Page { .. } | Scope::Named(_) => None,
         };
         // Pages don't list callers, so the revision only matters for `Scope::One`.
         let acks = callers.acks(&names, first_revision.unwrap_or(0));
@@ -291,7 +310,9 @@ impl Monitor {
                 collector.collect(names),
                 self.describe_analyzed_rollout(registry, name)
             ),
-            Scope::Page { .. } => (collector.count(names, route_revisions).await, None),
+            Scope::Page { .. } | Scope::Named(_) => {
+                (collector.count(names, route_revisions).await, None)
+            }
         }
     }
 
@@ -364,6 +385,10 @@ impl Scope {
         match self {
             Scope::One(name) => registry.service(name).into_iter().collect(),
             Scope::Page { after, limit } => registry.services_after(after).take(*limit).collect(),
+            Scope::Named(names) => names
+                .iter()
+                .filter_map(|name| registry.service(name))
+                .collect(),
         }
     }
 }

@@ -14,6 +14,7 @@ use trimtab_proto::urgency::sort_by_urgency;
 use trimtab_proto::v1::{
     Alarm, DescribeAllRequest, DescribeResponse, Rollout, RouteChange, ServiceHealth, ServiceTotals,
 };
+use trimtab_registry::name::ServiceName;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
@@ -34,11 +35,13 @@ const CHANGE_AGE_MAX: Duration = Duration::from_secs(3_600);
 const INSTANCE_SEARCH_LEN_MIN: usize = 2;
 
 /// A snapshot of every service's status.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct RegistryStatus {
     pub(super) started_at: Instant,
     /// The wall clock time at `started_at`.
     pub(crate) at: Timestamp,
+    /// When the failing services were last checked, which is `at` or later.
+    pub(super) checked_at: Timestamp,
     /// The services, sorted by urgency and then by name.
     pub(crate) services: Vec<DescribeResponse>,
     /// Alarms about the registry.
@@ -134,11 +137,32 @@ impl Monitor {
             registry: self.cluster.raft.registry(),
             started_at,
             at,
+            checked_at: at,
             services: description.services,
             alarms: description.alarms,
             possibly_stale: description.possibly_stale,
             rollouts,
         })
+    }
+
+    /// Returns a copy of `last` with new descriptions of the services in `names`.
+    pub(super) async fn update_status(
+        &self,
+        last: &RegistryStatus,
+        names: &[ServiceName],
+    ) -> Result<RegistryStatus, Status> {
+        let checked_at = wall_clock::now();
+        let updated = self.describe_named(names).await?;
+
+        let replaced: HashSet<&str> = names.iter().map(ServiceName::as_str).collect();
+        let mut status = last.clone();
+        status.checked_at = checked_at;
+        status
+            .services
+            .retain(|service| !replaced.contains(service.service.as_str()));
+        status.services.extend(updated);
+        sort_by_urgency(&mut status.services);
+        Ok(status)
     }
 }
 

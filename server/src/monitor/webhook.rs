@@ -109,7 +109,7 @@ impl Deliveries {
         let mut events = match monitor.last_status() {
             Some(status) => {
                 self.alarms
-                    .pop_due(status.at, status.all_alarms(), &self.busy_subjects)
+                    .pop_due(status.checked_at, status.all_alarms(), &self.busy_subjects)
             }
             None => Vec::new(),
         };

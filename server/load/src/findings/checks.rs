@@ -13,7 +13,7 @@ use crate::rate::{
 };
 
 /// Service-wide error rate that produces a finding even with no other release to compare against.
-pub(super) const ERROR_RATE_THRESHOLD: f64 = 0.05;
+pub(crate) const ERROR_RATE_THRESHOLD: f64 = 0.05;
 
 /// Significance level for reporting an outlier.
 ///

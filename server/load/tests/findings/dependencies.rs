@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use trimtab_load::dependencies::{Dependencies, Requests, Selection, Source};
 use trimtab_load::load::Load;
-use trimtab_registry::name::CallerService;
+use trimtab_load::poll::Poll;
+use trimtab_proto::internal::v1::LoadResponse;
+use trimtab_registry::name::{CallerService, ServiceName};
+use trimtab_registry::replica::ReplicaId;
 
 fn record(dependencies: &mut Dependencies, caller: &str, callee: &str, requests: u64, errors: u64) {
     let source = Source {
@@ -32,4 +35,27 @@ fn ten_thousand_services_can_each_have_ten_dependencies() {
 
     let tracked = dependencies.messages(Duration::ZERO, Selection::AllRecent);
     assert_eq!(tracked.len(), 100_000);
+}
+
+#[test]
+fn failing_services_are_found_from_the_errors_on_all_replicas() {
+    let mut dependencies = Dependencies::default();
+    record(&mut dependencies, "web", "down", 5, 5);
+    record(&mut dependencies, "web", "low-traffic", 1, 1);
+    record(&mut dependencies, "web", "busy", 10_000, 100);
+
+    let failing_at = |seconds| {
+        let now = Duration::from_secs(seconds);
+        let mut poll = Poll::default();
+        for replica in [1, 2] {
+            let response = LoadResponse {
+                dependencies: dependencies.messages(now, Selection::CalledBy(&[])),
+                ..LoadResponse::default()
+            };
+            poll.record(ReplicaId(replica), Some(response));
+        }
+        poll.failing_services()
+    };
+    assert_eq!(failing_at(9), [ServiceName::parse("down").unwrap()]);
+    assert!(failing_at(10).is_empty());
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trimtab_load::poll::Poll;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
-use trimtab_proto::internal::v1::{LoadRequest, TablePeriod};
+use trimtab_proto::internal::v1::{LoadRequest, LoadResponse, TablePeriod};
 use trimtab_registry::name::ServiceName;
 
 use crate::callers::Callers;
@@ -56,16 +56,35 @@ impl Callers {
 
     /// Collects all dependencies with recent traffic.
     pub(crate) async fn poll_dependencies(&self, timeout: Duration) -> Poll {
-        let cluster = &self.cluster;
-        let mut poll = Poll::default();
-        let local = self.reports.all_dependencies(cluster.started.elapsed());
-        poll.record(cluster.id, Some(local));
-
+        let now = self.cluster.started.elapsed();
+        let local = self.reports.all_dependencies(now);
         let request = LoadRequest {
             all_dependencies: true,
             ..LoadRequest::default()
         };
-        for (replica, response) in cluster.peers.query_all(timeout, &request).await {
+        self.poll_peers(local, &request, timeout).await
+    }
+
+    /// Returns the services that may have a high error rate, without collecting any totals.
+    pub(crate) async fn poll_failing_services(&self, timeout: Duration) -> Vec<ServiceName> {
+        // Responses always include the dependencies with errors, even if no service is requested.
+        let now = self.cluster.started.elapsed();
+        let local = self.reports.totals(now, &[], TablePeriod::Unspecified);
+        let request = LoadRequest::default();
+        let poll = self.poll_peers(local, &request, timeout).await;
+        poll.failing_services()
+    }
+
+    /// Combines this replica's response to `request` with those of its peers.
+    async fn poll_peers(
+        &self,
+        local: LoadResponse,
+        request: &LoadRequest,
+        timeout: Duration,
+    ) -> Poll {
+        let mut poll = Poll::default();
+        poll.record(self.cluster.id, Some(local));
+        for (replica, response) in self.cluster.peers.query_all(timeout, request).await {
             poll.record(replica, response);
         }
         poll
