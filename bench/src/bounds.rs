@@ -70,6 +70,7 @@ const DEPLOY: &str = "1000 instances, 5000 watchers";
 const HERD: &str = "10000 callers";
 const EXPIRY: &str = "10000 expiring leases";
 const MEMORY: &str = "100000 instances";
+const ROLLOUTS: &str = "1000 rollouts";
 const THIRD: f64 = 1.0 / 3.0;
 
 const PICK: &str = "pick";
@@ -192,8 +193,11 @@ const BOUNDS: &[Bound] = &[
         Below(TimesRow(1.25, row(PICK, REQUEST_64, pick::CHANNEL))),
     ),
     bound(
-        row("rollouts", "1000 rollouts", rollouts::ADDED_CPU),
-        Below(Fixed(10.0)),
+        row("rollouts", ROLLOUTS, rollouts::ADDED_CPU),
+        Below(TimesRow(
+            0.75,
+            row("rollouts", ROLLOUTS, rollouts::BASELINE_CPU),
+        )),
     ),
     bound(
         row(

@@ -22,6 +22,7 @@ use crate::error::{Error, Result};
 use crate::fixtures::{Instance, group_name, service_name};
 
 pub(crate) const ADDED_CPU: &str = "added leader CPU (% of a core)";
+pub(crate) const BASELINE_CPU: &str = "leader CPU without rollouts (% of a core)";
 const REPLICAS: usize = 3;
 const PER_GROUP: usize = 10;
 /// Registration concurrency during setup.
@@ -73,11 +74,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     }
 
     let case = format!("{} rollouts", services.len());
-    trial.record(
-        &case,
-        "leader CPU without rollouts (% of a core)",
-        baseline_cpu,
-    );
+    trial.record(&case, BASELINE_CPU, baseline_cpu);
     trial.record(&case, "leader CPU with rollouts (% of a core)", rollout_cpu);
     trial.record(&case, ADDED_CPU, rollout_cpu - baseline_cpu);
     Ok(())
