@@ -6,8 +6,8 @@ use crate::error::{Error, Result};
 use crate::report::{TRIMTAB, TRIMTAB_TLS, format_number};
 use crate::results::{Results, RowKey};
 use crate::workloads::{
-    RATE, deploy, expiry, failover, herd, keepalive, learners, long_windows, lookup, memory, pick,
-    reconnect, rollouts, watch,
+    RATE, deploy, expiry, failover, fleet, herd, keepalive, learners, long_windows, lookup, memory,
+    pick, reconnect, rollouts, watch,
 };
 
 /// A bound on Trimtab's median for one result row.
@@ -71,6 +71,7 @@ const HERD: &str = "10000 callers";
 const EXPIRY: &str = "10000 expiring leases";
 const MEMORY: &str = "100000 instances";
 const ROLLOUTS: &str = "1000 rollouts";
+const FLEET: &str = "10000 services";
 const THIRD: f64 = 1.0 / 3.0;
 
 const PICK: &str = "pick";
@@ -210,6 +211,14 @@ const BOUNDS: &[Bound] = &[
     bound(
         row("long-windows", "1000 services", long_windows::ADDED_CPU),
         Below(Fixed(5.0)),
+    ),
+    bound(
+        row("fleet", FLEET, fleet::DELAY),
+        Below(TimesRow(1.5, row("fleet", "10 services", fleet::DELAY))),
+    ),
+    bound(
+        row("fleet", FLEET, fleet::OUTAGE_CPU),
+        Below(TimesRow(1.25, row("fleet", FLEET, fleet::HEALTHY_CPU))),
     ),
     over_tls(
         row("lookup", lookup::CASE, RATE),

@@ -39,7 +39,7 @@ pub(crate) struct CompareArgs {
     #[arg(long)]
     quick: bool,
     /// Exit with status 1 if a performance bound is missed or has no data
-    #[arg(long, conflicts_with_all = ["quick", "backends", "instances"])]
+    #[arg(long, conflicts_with_all = ["quick", "backends", "instances", "services"])]
     check: bool,
     /// Run only these workloads
     #[arg(long, value_name = "WORKLOAD,...", value_delimiter = ',')]
@@ -53,6 +53,9 @@ pub(crate) struct CompareArgs {
     /// Number of instances in the `memory` workload [default: 100000]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1_000..=2_000_000))]
     instances: Option<u32>,
+    /// Number of services in the `fleet` workload [default: 10000, or 100 with --quick]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(20..=20_000))]
+    services: Option<u16>,
     /// Write all measurements to a JSON file
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -70,6 +73,7 @@ impl CompareArgs {
         profile.rounds = self.rounds.map_or(profile.rounds, usize::from);
         let instances = self.instances.and_then(|count| usize::try_from(count).ok());
         profile.instances = instances.unwrap_or(profile.instances);
+        profile.services = self.services.map_or(profile.services, usize::from);
         profile
     }
 

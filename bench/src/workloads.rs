@@ -6,6 +6,7 @@
 pub(crate) mod deploy;
 pub(crate) mod expiry;
 pub(crate) mod failover;
+pub(crate) mod fleet;
 pub(crate) mod herd;
 pub(crate) mod keepalive;
 pub(crate) mod learners;
@@ -165,6 +166,12 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         backends: &["trimtab"],
         run: |trial| Box::pin(long_windows::run(trial)),
     },
+    Workload {
+        name: "fleet",
+        description: "time from an outage to its webhook, and leader CPU, with 10 and 10,000 services",
+        backends: &["trimtab"],
+        run: |trial| Box::pin(fleet::run(trial)),
+    },
 ];
 
 /// Formats a number of replicas: "1 replica", "3 replicas".
@@ -184,7 +191,7 @@ pub(crate) struct Trial<'a> {
 
 impl<'a> Trial<'a> {
     pub(crate) async fn start(&self, servers: usize) -> Result<Cluster<'a>> {
-        Cluster::start(self.backend, servers, self.directory).await
+        Cluster::start(self.backend, servers, self.directory, Vec::new()).await
     }
 
     pub(crate) fn record(&mut self, case: &str, metric: &'static str, value: f64) {
@@ -237,6 +244,11 @@ pub(crate) struct Profile {
     pub(crate) rollout_step: Duration,
     /// How long to measure rollouts, each of which writes a checkpoint once a minute.
     pub(crate) rollout_duration: Duration,
+    /// Number of services in the larger registry in `fleet`.
+    pub(crate) services: usize,
+    /// The time over which outages are spread in `fleet`. To avoid bias, it should be the interval
+    /// between status refreshes for that many services.
+    pub(crate) outage_period: Duration,
 }
 
 impl Profile {
@@ -257,6 +269,8 @@ impl Profile {
             rollouts: 1_000,
             rollout_step: Duration::from_secs(60),
             rollout_duration: Duration::from_secs(60),
+            services: 10_000,
+            outage_period: Duration::from_secs(20),
         }
     }
 
@@ -278,6 +292,8 @@ impl Profile {
             rollouts: 10,
             rollout_step: Duration::from_secs(1),
             rollout_duration: Duration::from_millis(300),
+            services: 100,
+            outage_period: Duration::from_secs(1),
         }
     }
 }

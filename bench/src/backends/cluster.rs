@@ -23,6 +23,8 @@ pub(crate) struct Cluster<'a> {
     /// Listen addresses, indexed by server.
     addresses: Vec<Vec<SocketAddr>>,
     ports: ReservedPorts,
+    /// Extra flags for the initial servers.
+    flags: Vec<String>,
     pub(crate) servers: Vec<Process>,
 }
 
@@ -32,6 +34,7 @@ impl<'a> Cluster<'a> {
         backend: &'a dyn Backend,
         count: usize,
         directory: &Path,
+        flags: Vec<String>,
     ) -> Result<Self> {
         let per_server = backend.addresses_per_server();
         let mut ports = ReservedPorts::default();
@@ -44,6 +47,7 @@ impl<'a> Cluster<'a> {
                 .map(<[SocketAddr]>::to_vec)
                 .collect(),
             ports,
+            flags,
             servers: Vec::with_capacity(count),
         };
 
@@ -59,7 +63,9 @@ impl<'a> Cluster<'a> {
 
     fn spawn(&self, index: usize) -> Result<Process> {
         self.spawn_with(index, |data_dir| {
-            self.backend.command(index, &self.addresses, data_dir)
+            let mut command = self.backend.command(index, &self.addresses, data_dir)?;
+            command.args(&self.flags);
+            Ok(command)
         })
     }
 

@@ -157,7 +157,7 @@ async fn is_analyzed(client: &mut RolloutsClient<Channel>, service: &str) -> Res
 }
 
 /// Measures the leader's CPU usage over `duration`, as a percentage of one core.
-async fn measure_leader_cpu(cluster: &Cluster<'_>, duration: Duration) -> Result<f64> {
+pub(super) async fn measure_leader_cpu(cluster: &Cluster<'_>, duration: Duration) -> Result<f64> {
     let (leader, _) = cluster.leader().await?;
     let process = &cluster.servers[leader];
     let cpu_before = process.total_cpu()?;

@@ -45,7 +45,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
 async fn measure(trial: &mut Trial<'_>, kind: CallerKind) -> Result<()> {
     let count = trial.profile.watchers / 2;
     let directory = trial.directory.join(kind.label());
-    let cluster = Cluster::start(trial.backend, 1, &directory).await?;
+    let cluster = Cluster::start(trial.backend, 1, &directory, Vec::new()).await?;
     let writer = cluster.connect(1).await?;
     let instances =
         (0..PER_SERVICE).map(|number| Instance::for_service(SERVICE, number).in_group(number % 2));
