@@ -23,7 +23,6 @@ impl Registry {
         change: &Change,
     ) -> Result<RoutePlan, Rejection> {
         let target = &request.target;
-        let deployed = new_releases(service, target, change);
 
         // After a restore, the record is older than the route that instances report, so it has no
         // say in whether to adopt that route.
@@ -37,7 +36,7 @@ impl Registry {
             };
             let planned = shift::plan(service, current, request, &change)?;
             return Ok(RoutePlan {
-                deployed,
+                adopted: service.known_route.clone(),
                 ..planned
             });
         }
@@ -47,6 +46,7 @@ impl Registry {
             service.check_can_be_canary(group, change)?;
         }
 
+        let deployed = new_releases(service, target, change);
         let live_canary = self.live_canary(service.name());
         if deployed.is_empty() || live_canary.is_some_and(|live| deployed.contains(&live.group)) {
             self.check_shift_in_rollout(request)?;

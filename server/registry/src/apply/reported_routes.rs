@@ -194,22 +194,19 @@ pub(crate) fn recover(
         .groups
         .retain(|name, group| group.instances > 0 || is_in_route(name));
 
-    recover_deploy(service, revision, report);
-
-    let rolled_back = report.rolled_back.iter().filter(|name| !is_in_route(name));
-    for name in rolled_back.take(GROUPS_MAX) {
-        let mark = Arc::clone(&recovery);
-        match service.groups.get_mut(name) {
-            Some(group) => group.rolled_back_by = Some(mark),
-            None => {
-                service.removed_rollbacks.insert(name.clone(), mark);
-            }
-        }
-    }
+    recover_deploy(service, &recovery, report);
 }
 
-/// Restores the deploy record, along with the standby and withdrawn groups.
-fn recover_deploy(service: &mut Service, revision: Revision, report: &KnownRoute) {
+/// Restores the deploy record, along with the standby, withdrawn and rolled-back groups, once
+/// `recovery` has installed the report's route.
+pub(super) fn recover_deploy(
+    service: &mut Service,
+    recovery: &Arc<RouteChange>,
+    report: &KnownRoute,
+) {
+    let revision = recovery.revision;
+    service.deploy = None;
+
     if let Some(deploy) = &report.deploy {
         for (name, _) in deploy.previous.iter().flat_map(|weights| weights.iter()) {
             recover_idle_group(service, name, Standing::Served, revision);
@@ -235,6 +232,18 @@ fn recover_deploy(service: &mut Service, revision: Revision, report: &KnownRoute
     for name in &report.withdrawn {
         recover_idle_group(service, name, Standing::Withdrawn, revision);
     }
+
+    let is_in_route = |name: &GroupName| recovery.after.groups().any(|named| named == name);
+    let rolled_back = report.rolled_back.iter().filter(|name| !is_in_route(name));
+    for name in rolled_back.take(GROUPS_MAX) {
+        let mark = Arc::clone(recovery);
+        match service.groups.get_mut(name) {
+            Some(group) => group.rolled_back_by = Some(mark),
+            None => {
+                service.removed_rollbacks.insert(name.clone(), mark);
+            }
+        }
+    }
 }
 
 /// Sets the standing of a group with no weight, whose instances may not have registered yet.
@@ -257,7 +266,6 @@ fn recover_idle_group(
 fn clear_route(service: &mut Service) {
     service.history.clear();
     service.route = None;
-    service.deploy = None;
     service.removed_rollbacks.clear();
 
     for group in service.groups.values_mut() {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::apply::reported_routes::recover_deploy;
 use crate::apply::rollback::RollbackMode;
 use crate::apply::shift::RoutePlan;
 use crate::apply::{rollback, shift};
@@ -224,6 +225,9 @@ impl Registry {
             let route_change = service.set_route(at.revision(), new, change);
             service.known_route = if keeps_known_route { known_route } else { None };
 
+            if let Some(report) = &plan.adopted {
+                recover_deploy(service, &route_change, report);
+            }
             if let Some(group) = plan
                 .rolled_back
                 .and_then(|name| service.groups.get_mut(&name))

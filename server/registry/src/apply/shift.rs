@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::guards::capacity::CapacityGuard;
-use crate::model::command::{Change, ServiceShift, Share, Target};
+use crate::model::command::{Change, KnownRoute, ServiceShift, Share, Target};
 use crate::model::group::{GroupState, Tally};
 use crate::model::history::ChangeKind;
 use crate::model::name::GroupName;
@@ -24,6 +24,8 @@ pub(crate) struct RoutePlan {
     pub(crate) new: Option<NewRoute>,
     /// The releases that start a deploy.
     pub(crate) deployed: Vec<GroupName>,
+    /// The report whose route this adopts after a restore, along with its deploy record.
+    pub(crate) adopted: Option<Arc<KnownRoute>>,
     /// The group to mark as rolled back.
     pub(crate) rolled_back: Option<GroupName>,
     pub(crate) warnings: Vec<Notice>,
@@ -91,9 +93,8 @@ pub(super) fn plan_weights(
     };
     Ok(RoutePlan {
         new: sets_route.then_some(new),
-        deployed: Vec::new(),
-        rolled_back: None,
         warnings: warnings.into_iter().map(Notice::from).collect(),
+        ..RoutePlan::default()
     })
 }
 

@@ -283,3 +283,33 @@ fn restored_record_does_not_block_the_reported_route() {
         world.shift(weights(&[(reported, 10_000)])).unwrap();
     }
 }
+
+#[test]
+fn adopting_the_reported_route_also_adopts_its_record() {
+    let mut restored = releases();
+    restored.shift(switch("b")).unwrap();
+    let mut lost = World {
+        registry: restored.registry.clone(),
+        ..World::default()
+    };
+    lost.rollback().unwrap();
+    lost.shift(switch("c")).unwrap();
+    let report = KnownRoute {
+        deploy: lost.registry.view(&service("s")).unwrap().deploy,
+        rolled_back: vec![group("b")],
+        ..known(7, 900, &[("c", 10_000)])
+    };
+
+    let at = Position {
+        index: 1_000,
+        term: TERM,
+    };
+    restored.registry.rebase_revisions(at).unwrap();
+    restored
+        .apply(&register_with_route("c", "new", report))
+        .unwrap();
+    restored.shift(weights(&[("c", 10_000)])).unwrap();
+
+    restored.rollback().unwrap();
+    assert_eq!(restored.groups("s"), "a:ACTIVE b:ROLLED_BACK c:ROLLED_BACK");
+}
