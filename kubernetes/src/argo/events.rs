@@ -208,6 +208,17 @@ pub(super) fn rolled_back_early(argo: &Releases) -> Event {
     Event::warning("ActionRequired", message)
 }
 
+pub(super) fn analysis_stopped(argo: &Releases) -> Event {
+    let name = &argo.service;
+    let new = &argo.new.group;
+
+    let message = format!(
+        "Canary analysis is not running because the weights were set manually. To resume it: \
+         trimtab rollout start {name} {new}. To roll back: trimtab rollback {name} {new}"
+    );
+    Event::warning("ActionRequired", message)
+}
+
 pub(super) fn action_required(argo: &Releases, reason: &str) -> Event {
     let name = &argo.service;
     let stable = &argo.stable.group;

@@ -141,10 +141,7 @@ fn handle_pause(argo: &Releases, service: &ServiceState) -> Next {
     } else if service.weight(new) == 0 {
         Ok(Some(Action::AbortArgo))
     } else {
-        Err(events::action_required(
-            argo,
-            "Canary analysis is not running because the weights were set manually",
-        ))
+        Err(events::analysis_stopped(argo))
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) fn describe(
         Analysis::Passed if is_monitored => (DeployAnalysis::Passed, "is still being monitored"),
         Analysis::Passed => (DeployAnalysis::Passed, "passed canary analysis"),
         Analysis::Skipped => (DeployAnalysis::Skipped, "was accepted without a verdict"),
-        Analysis::Stopped => (DeployAnalysis::Stopped, "didn't pass its last analysis"),
+        Analysis::Stopped => (DeployAnalysis::Stopped, "hasn't finished its analysis"),
     };
     let is_finished =
         weight == WHOLE && matches!(deploy.analysis, Analysis::Passed | Analysis::Skipped);

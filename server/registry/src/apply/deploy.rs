@@ -76,15 +76,41 @@ impl Registry {
         current: &Route,
         target: &Target,
     ) -> Result<(), DeployRejection> {
-        let unfinished = |release: &GroupName, reason| DeployRejection::Unfinished {
-            service: service.name().clone(),
-            release: release.clone(),
-            reason,
-            is_switch: match target {
-                Target::Weights(weights) => weights.only().is_some(),
-                target => matches!(target, Target::SwitchTo(_)),
-            },
+        // If every weighted release is down, there's nothing left to protect.
+        let tallies = service.tally();
+        let is_up = |name| {
+            tallies
+                .get(name)
+                .is_some_and(|tally| tally.ready + tally.suspect > 0)
         };
+        let is_switch = match target {
+            Target::Weights(weights) => weights.only().is_some(),
+            target => matches!(target, Target::SwitchTo(_)),
+        };
+        if is_switch && !current.weights.iter().any(|(name, _)| is_up(name)) {
+            return Ok(());
+        }
+
+        let guard = CapacityGuard::new(service, current, &tallies);
+        let previous = service.rollback_weights();
+        let shortage = previous
+            .as_ref()
+            .and_then(|weights| guard.severe_shortage(weights));
+        let unfinished = |release: &GroupName, reason, next: NextStep| {
+            let mut choices = vec![next.service(service.name())];
+            if shortage.is_none() {
+                let rollback = NextStep::new("To abandon it", Verb::Rollback);
+                choices.push(rollback.service(service.name()).target(release));
+            }
+            DeployRejection::Unfinished {
+                service: service.name().clone(),
+                release: release.clone(),
+                reason,
+                is_switch,
+                choices,
+            }
+        };
+        let status = NextStep::new("To check on it", Verb::Status);
         let replaced = replaced_canary(service, target);
 
         if let Some(live) = self.rollouts.live(service.name())
@@ -93,30 +119,28 @@ impl Registry {
             let keeps_traffic = replaced.is_none() && service.weight(&canary.group) > 0;
             if keeps_traffic || live.canaries.len() > 1 {
                 let reason = format!("its {} is {}", live.noun(), live.state);
-                return Err(unfinished(&canary.group, reason));
+                return Err(unfinished(&canary.group, reason, status));
             }
         }
 
         // Ending the analysis manually doesn't make a release fit to be the next control.
         if let Some(deploy) = service.deploy().filter(|deploy| deploy.awaits_verdict())
             && replaced.is_none()
-            && service.rollback_weights().is_some()
+            && previous.is_some()
             && shift::named_groups(target) != [&deploy.release]
         {
             let reason = "it hasn't passed a bake".to_owned();
-            return Err(unfinished(&deploy.release, reason));
+            let bake = NextStep::new("To get a verdict", Verb::Bake).target(&deploy.release);
+            return Err(unfinished(&deploy.release, reason, bake));
         }
 
-        let tallies = service.tally();
-        let guard = CapacityGuard::new(service, current, &tallies);
-        if let Some((replaced, previous)) = replaced.zip(service.rollback_weights())
-            && let Some(shortage) = guard.severe_shortage(&previous)
-        {
+        // A switch sends nothing to the rollback target, so its capacity doesn't matter.
+        if let (Some(replaced), Some(shortage), false) = (replaced, &shortage, is_switch) {
             let reason = format!(
                 "{shortage}. Finish that deploy, or scale {} back up and then roll it back",
                 shortage.group
             );
-            return Err(unfinished(replaced, reason));
+            return Err(unfinished(replaced, reason, status));
         }
         Ok(())
     }

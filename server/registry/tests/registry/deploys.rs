@@ -6,6 +6,7 @@ use trimtab_registry::command::{
     Command, KnownRoute, ServiceShift, StartRollout, Teardown, TeardownTarget,
 };
 use trimtab_registry::deploy::Analysis;
+use trimtab_registry::notice::Verb;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::RejectionKind;
 use trimtab_registry::revision::Position;
@@ -113,7 +114,9 @@ fn interrupting_a_bake_does_not_make_its_release_the_next_control() {
     world.shift(weights(&[("a", 5_000), ("b", 5_000)])).unwrap();
 
     for deploy in gradual_deploys("c") {
-        assert_eq!(world.rejected(&deploy).kind(), RejectionKind::NotReady);
+        let rejection = world.rejected(&deploy);
+        assert_eq!(rejection.kind(), RejectionKind::NotReady);
+        assert_eq!(rejection.next_steps()[0].verb, Verb::Bake);
     }
     world.apply(&start(&[("s", "b")])).unwrap();
 }
@@ -125,7 +128,23 @@ fn new_deploy_is_refused_halfway_through_a_rolling_replacement() {
     stop(&mut world, &["a-0", "a-1", "a-2"]);
 
     for deploy in gradual_deploys("c") {
-        assert_eq!(world.rejected(&deploy).kind(), RejectionKind::NotReady);
+        let rejection = world.rejected(&deploy);
+        assert_eq!(rejection.kind(), RejectionKind::NotReady);
+        let steps = rejection.next_steps();
+        assert!(steps.iter().all(|step| step.verb != Verb::Rollback));
+    }
+    world.shift(switch("c")).unwrap();
+}
+
+#[test]
+fn unfinished_deploy_does_not_block_a_switch_once_every_weighted_release_is_down() {
+    for target in [canary("b", 2_500), switch("b")] {
+        let mut world = World::with(&[("a", 1), ("b", 1), ("c", 1)]);
+        world.shift(target).unwrap();
+        world.apply(&bake("b")).unwrap();
+        stop(&mut world, &["a-0", "b-0"]);
+
+        world.shift(switch("c")).unwrap();
     }
 }
 

@@ -21,6 +21,8 @@ pub enum DeployRejection {
         /// Whether the request sends all traffic to the new release. Forcing any other request
         /// would make the unproven release its control, so that isn't suggested.
         is_switch: bool,
+        /// The safe ways to finish or abandon the deploy.
+        choices: Vec<NextStep>,
     },
     /// The release was already replaced, which indicates a revert or a stale job.
     #[error("{service} {group} was already deployed and is on standby. Nothing was changed")]
@@ -90,13 +92,7 @@ pub enum DeployRejection {
 impl DeployRejection {
     pub(super) fn next_steps(&self) -> Vec<NextStep> {
         let step = match self {
-            Self::Unfinished {
-                service, release, ..
-            } => {
-                let status = NextStep::new("To check on it", Verb::Status);
-                let rollback = NextStep::new("To abandon it", Verb::Rollback).target(release);
-                return vec![status.service(service), rollback.service(service)];
-            }
+            Self::Unfinished { choices, .. } => return choices.clone(),
             Self::Standby {
                 service,
                 group,
