@@ -54,7 +54,7 @@ impl Registry {
             self.check_can_take_over(service, current, target)?;
         }
 
-        let planned = match replaced_canary(service, target) {
+        let mut planned = match replaced_canary(service, target) {
             Some(replaced) if !deployed.is_empty() => {
                 plan_replacement(service, current, request, change, replaced)?
             }
@@ -62,6 +62,12 @@ impl Registry {
         };
         if let (Some(new), false) = (&planned.new, change.force) {
             service.check_verdict(&new.route.weights)?;
+        }
+
+        for name in shift::named_groups(target) {
+            if service.group_state(name) == Some(GroupState::Standby) && !change.redeploy {
+                planned.warnings.push(return_warning(name));
+            }
         }
         Ok(RoutePlan {
             deployed,
@@ -211,6 +217,14 @@ pub(super) fn replaced_canary<'a>(service: &'a Service, target: &Target) -> Opti
 
 pub(super) fn replacement_warning(replaced: &GroupName) -> Notice {
     format!("this rolls back the previous canary, {replaced}").into()
+}
+
+fn return_warning(standby: &GroupName) -> Notice {
+    format!(
+        "this is a return to {standby}, not a deploy, so a rollback won't undo it. A new build \
+         under a standby name needs the `redeploy` option"
+    )
+    .into()
 }
 
 /// Returns the releases that `target` deploys. Returning to a standby release isn't a deploy.

@@ -168,7 +168,14 @@ fn without_group(
         return Err(Rejection::GroupRemote(name.clone()));
     }
 
-    let (route, warnings) = if group.standing == Standing::Served && earlier_rollback.is_none() {
+    // Someone who names the previous release wants to go back to it, even if it was torn down.
+    let previous = service
+        .active_deploy()
+        .and_then(|deploy| deploy.previous.as_ref());
+    let has_served =
+        group.standing == Standing::Served || previous.is_some_and(|weights| weights.get(name) > 0);
+
+    let (route, warnings) = if has_served && earlier_rollback.is_none() {
         let route =
             route_before(service, current, name).map_err(|cause| blocked(service, cause))?;
         let warnings = missing_group_warnings(service, &route);
@@ -310,7 +317,10 @@ fn blocked(service: &Service, cause: RollbackBlocked) -> Rejection {
                 Verb::RestoreRoute,
             ));
         }
-        RollbackBlocked::GroupsGone { group, .. } => {
+        RollbackBlocked::GroupsGone { group, .. }
+        | RollbackBlocked::NotDeployed {
+            deployed: group, ..
+        } if service.weight(group) > 0 => {
             let purpose = "To bring a release back, start its instances and run";
             choices.push(step(purpose.into(), Verb::Switch));
 

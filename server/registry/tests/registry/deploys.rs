@@ -163,6 +163,28 @@ fn deploying_the_previous_release_suggests_a_rollback() {
 }
 
 #[test]
+fn return_warns_that_a_rollback_will_not_undo_it() {
+    let mut world = releases();
+    assert_eq!(world.shift(switch("b")).unwrap().warnings, []);
+
+    let warnings = describe_notices(&world.shift(switch("a")).unwrap().warnings);
+    assert!(warnings.contains("a return to a"), "{warnings}");
+}
+
+#[test]
+fn naming_the_previous_release_is_an_error_even_after_its_teardown() {
+    let mut world = World::with(&[("a", 1), ("b", 1)]);
+    world.shift(switch("b")).unwrap();
+    world.apply(&teardown("s", "a", change())).unwrap();
+    stop(&mut world, &["a-0"]);
+    world.add_instances("s", "a", 1);
+
+    let rejection = world.rejected(&rollback("s", Undo::Group(Some(group("a")))));
+    assert_eq!(rejection.next_steps()[0].verb, Verb::Switch);
+    world.shift(switch("a")).unwrap();
+}
+
+#[test]
 fn withdrawn_release_needs_redeploy() {
     let mut world = releases();
     world.shift(canary("b", 100)).unwrap();
