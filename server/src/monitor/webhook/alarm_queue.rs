@@ -17,8 +17,8 @@ use crate::monitor::alarms::causes;
 /// only looks faulty because callers ejected the other instances.
 const ROOT_CAUSE_DELAY: Duration = Duration::from_millis(4_500);
 
-/// An alarm caused by another service gets its own notification if it's still firing this long
-/// after the cause resolves.
+/// A suppressed alarm gets its own notification if it's still firing this long after the alarm that
+/// covered it resolves.
 const SYMPTOM_GRACE: Duration = Duration::from_secs(20);
 
 /// Time allowed after an election for callers and sources to reconnect and report their problems to
@@ -39,8 +39,8 @@ pub(super) struct AlarmQueue {
     /// Alarms whose firing event has been sent. The resolved event repeats the same text, so that
     /// receivers can match it to the firing event.
     sent: BTreeMap<String, Alarm>,
-    /// Alarms that are suppressed because another service's alarm explains them. Each value is the
-    /// last time that the other service's alarm was known to be firing.
+    /// Alarms that are suppressed because another alarm covers them. Each value is the last time
+    /// that the other alarm was known to be firing.
     suppressed: BTreeMap<String, Timestamp>,
     /// Alarms that were already firing when this replica became the leader. Each value is the
     /// earliest time at which the alarm may be reported as resolved.
@@ -135,6 +135,7 @@ impl AlarmQueue {
             }
 
             let decision = if self.is_inhibited(&transition, current.clone()) {
+                self.suppressed.insert(subject.clone(), status_at);
                 Decision::Suppress
             } else {
                 self.decide(&subject, &transition, status_at)
@@ -450,6 +451,24 @@ mod tests {
             severity: severity.into(),
             ..failing(kind.as_str_name())
         }
+    }
+
+    #[test]
+    fn release_alarm_does_not_page_after_the_service_recovers() {
+        let release = of_kind(AlarmKind::ReleaseHighErrorRate, Severity::Error);
+        let both = [failing("requests fail"), release.clone()];
+        let mut queue = AlarmQueue::default();
+        queue.push(changed(Change::Fired, 0), true);
+        queue.push(change_of(Change::Fired, release.clone(), 0), true);
+        assert_eq!(texts(&mut queue, 5_000, &both).len(), 1);
+
+        queue.push(changed(Change::Resolved, 10_000), true);
+        queue.push(change_of(Change::Resolved, release, 10_000), false);
+        assert_eq!(
+            texts(&mut queue, 10_000, &[]),
+            ["Alarm resolved for shop (was: requests fail)"]
+        );
+        assert_eq!(texts(&mut queue, 60_000, &[]), [""; 0]);
     }
 
     #[test]
