@@ -58,6 +58,16 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
     let send = async |options: &ChangeOptions| {
         let outcome = context.admin.rollback(&targets, options).await?;
         for change in &outcome.changes {
+            if change
+                .before
+                .as_ref()
+                .is_some_and(|before| before.weights == change.after().weights)
+            {
+                let note = format!("the weights for {} are unchanged", change.service);
+                context.output.note(&note);
+                continue;
+            }
+
             let verb = if outcome.dry_run {
                 "would route"
             } else {

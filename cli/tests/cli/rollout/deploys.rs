@@ -79,6 +79,14 @@ fn naming_the_rollback_target_fails_and_gives_the_right_command() {
 }
 
 #[test]
+fn rolling_back_a_dark_release_does_not_claim_to_move_traffic() {
+    let releases = Releases::new(&["catalog"]);
+    let output = releases.expect(0, "rollback catalog v2").stderr;
+    assert_contains_in_order(&output, &["weights for catalog are unchanged"]);
+    assert!(!output.contains("routed"), "{output}");
+}
+
+#[test]
 fn revert_or_next_commit_during_the_second_bake_leads_to_a_rollback() {
     let releases = Releases::new(&["catalog"]);
     releases.expect(0, "switch catalog v2");

@@ -286,11 +286,13 @@ fn blocked(service: &Service, cause: RollbackBlocked) -> Rejection {
         group, deployed, ..
     } = &cause
     {
-        // If the group is one member of a split, rolling back the deploy wouldn't remove it.
+        // Rolling back the deploy wouldn't help if the group is one member of a split, or if the
+        // deployed release has no traffic.
         let others = service
             .route()
             .and_then(|route| route.weights.without(deployed));
-        if others.is_some_and(|others| others.get(group) > 0 && others.only().is_none()) {
+        let is_split = others.is_some_and(|others| others.only().is_none());
+        if service.weight(group) > 0 && (is_split || service.weight(deployed) == 0) {
             choices.push(step(format!("To move traffic off {group}"), Verb::Shift));
         }
 

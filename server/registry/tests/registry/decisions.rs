@@ -122,6 +122,7 @@ fn rollback_does_not_return_to_a_canary_that_was_ended() {
     assert_eq!(
         choices,
         [
+            "To move traffic off v2: Shift s ",
             "To send all traffic to v1: Switch s v1",
             "To see the releases: Status s "
         ]

@@ -169,6 +169,9 @@ fn return_warns_that_a_rollback_will_not_undo_it() {
 
     let warnings = describe_notices(&world.shift(switch("a")).unwrap().warnings);
     assert!(warnings.contains("a return to a"), "{warnings}");
+
+    let rejection = world.rejected(&rollback("s", Undo::Group(Some(group("a")))));
+    assert_eq!(rejection.next_steps()[0].verb, Verb::Shift);
 }
 
 #[test]
