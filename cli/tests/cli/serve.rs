@@ -126,6 +126,7 @@ fn failing_snapshot_raises_an_alarm_without_halting_the_replica() {
 
     let _registered: Vec<_> = (9_001..=9_010).map(register).collect();
     registry.until(&["cluster", "status"], has_alarm);
+    registry.until(&["status"], has_alarm);
     let _registered_later = register(9_011);
 
     for obstacle in &obstacles {

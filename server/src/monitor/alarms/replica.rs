@@ -44,6 +44,7 @@ pub(in crate::monitor) fn registry_alarms(monitor: &Monitor, possibly_stale: boo
         other_clusters::alarm(monitor),
         overload_alarm(monitor),
         slow_disk_alarm(monitor),
+        snapshot_alarm(&consensus),
         quota_alarm(consensus.snapshot_bytes),
     ];
     alarms
@@ -126,7 +127,9 @@ fn snapshot_alarm(consensus: &ConsensusStatus) -> Option<Alarm> {
 
     let message = format!("replica {id} can't take a snapshot, so its log keeps growing: {error}");
     Some(Alarm {
-        advice: "The replica will retry automatically".to_owned(),
+        advice: "Free up space or fix the volume. If this replica is the leader, transfer \
+                 leadership before adding a replica"
+            .to_owned(),
         ..replica_alarm(id, AlarmKind::ReplicaDisk, message)
     })
 }

@@ -250,6 +250,10 @@ impl Replica {
         if !self.peer_activity.is_reachable(id) {
             return Err(ChangeError::Unresponsive { id });
         }
+        // However short the log is, a learner that's still waiting for a snapshot can't store it.
+        if self.matched(id) == 0 {
+            return Err(ChangeError::Behind { id, behind });
+        }
 
         voters.retain(|voter| Some(*voter) != replacing);
         voters.push(id);

@@ -167,6 +167,31 @@ fn learner_gets_entries_and_is_not_part_of_the_quorum() {
 }
 
 #[test]
+fn learner_is_not_promoted_until_it_has_received_a_snapshot() {
+    let mut cluster = Cluster::new(1, 1_000, 100);
+    cluster.elect(1);
+    cluster.join(2, 12);
+    cluster.propose_change(1, &add(2, 12)).expect("is accepted");
+    for _ in 0..10 {
+        cluster.at(1).tick();
+        for id in [1, 2] {
+            cluster.work(id);
+            for message in std::mem::take(&mut cluster.in_flight) {
+                if message.snapshot.is_none() {
+                    cluster.deliver(message);
+                }
+            }
+        }
+    }
+
+    let rejected = cluster.propose_change(1, &promote(2));
+    assert!(
+        matches!(rejected, Err(ChangeError::Behind { .. })),
+        "{rejected:?}"
+    );
+}
+
+#[test]
 fn second_membership_change_is_rejected_until_the_first_is_complete() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
