@@ -277,6 +277,19 @@ impl Registry {
                 return Err(Rejection::Overtaken { description });
             }
         }
+
+        // Nor may it take the address from the process that has since replaced it.
+        let spec = &request.instance;
+        let mut rivals = self.registered_at(&spec.address, Revision(0), Revision(u64::MAX));
+        let is_replaced = rivals.any(|(service, rival)| {
+            *service == request.service
+                && rival.address_since() > started
+                && rival.process_id != spec.process_id
+        });
+        if is_replaced {
+            let description = format!("register instance {} of {}", spec.id, request.service);
+            return Err(Rejection::Overtaken { description });
+        }
         Ok(())
     }
 

@@ -51,7 +51,7 @@ fn dark_stays_dark_when_the_weighted_group_is_empty() {
 }
 
 #[test]
-fn only_a_newer_registration_of_the_same_instance_aborts_one() {
+fn churn_does_not_abort_a_registration_but_a_newer_one_does() {
     let mut world = World::with(&[("v1", 1)]);
     let mut delayed = register("s", "v1", "new");
     if let Command::Register(request) = &mut delayed {
@@ -63,6 +63,24 @@ fn only_a_newer_registration_of_the_same_instance_aborts_one() {
         world.apply(&deregister(lease)).unwrap();
     }
     world.apply(&delayed).unwrap();
+
+    let rejection = world.rejected(&delayed);
+    assert!(matches!(rejection, Rejection::Overtaken { .. }));
+}
+
+#[test]
+fn delayed_registration_does_not_take_its_successors_address() {
+    let mut world = World::with(&[("v1", 1)]);
+    let old = spec("v1", "old");
+    let mut new = spec("v2", "new");
+    new.address = old.address.clone();
+    new.process_id = std::num::NonZeroU32::new(2);
+
+    let mut delayed = register_spec("s", old);
+    if let Command::Register(request) = &mut delayed {
+        request.started = Some(world.registry.applied().revision());
+    }
+    world.apply(&register_spec("s", new)).unwrap();
 
     let rejection = world.rejected(&delayed);
     assert!(matches!(rejection, Rejection::Overtaken { .. }));
