@@ -222,7 +222,8 @@ function actions(
   const isDeployed = weight > 0 && deploy?.group === name;
   const isCanary = isDeployed || !['active', 'standby'].includes(state);
   const needsRedeploy = ['withdrawn', 'rolled_back'].includes(state);
-  const hasOnlyRules = weight === 0 && state !== 'standby' && route?.rules.some((rule) => rule.group === name);
+  const hasOnlyRules =
+    weight === 0 && state !== 'standby' && route?.rules.some((rule) => rule.group === name);
   return h(
     'div.actions',
     {},
@@ -232,6 +233,9 @@ function actions(
       actionButton(startRollout(service, name, needsRedeploy), 'small'),
     weight < TOTAL_WEIGHT &&
       state !== 'retiring' &&
-      actionButton(setShare(service, name, weight || FIRST_SHARE, route?.weights ?? {}, isCanary),  'small'),
+      actionButton(
+        setShare(service, name, weight || FIRST_SHARE, route?.weights ?? {}, isCanary),
+        'small',
+      ),
   );
 }
