@@ -229,6 +229,7 @@ async fn change_members(
             error,
             ProposeError::Members(
                 ChangeError::LosesQuorum { .. }
+                    | ChangeError::Behind { .. }
                     | ChangeError::Unresponsive { .. }
                     | ChangeError::InProgress
             )

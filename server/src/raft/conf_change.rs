@@ -121,10 +121,7 @@ pub enum ChangeError {
     AlreadyVoter { id: ReplicaId },
     #[error("replica {id} cannot be replaced because it is not a voter")]
     NotAVoter { id: ReplicaId },
-    #[error(
-        "replica {id} is {behind} entries behind (limit {PROMOTE_LAG_MAX}); wait for it to catch \
-         up"
-    )]
+    #[error("replica {id} is {behind} entries behind; wait for it to catch up")]
     Behind { id: ReplicaId, behind: u64 },
     /// The learner to be promoted isn't responding.
     #[error("replica {id} is not responding; check that it is running and reachable, then retry")]
