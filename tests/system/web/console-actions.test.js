@@ -256,7 +256,7 @@ test('address search and rollout actions work with six windows open', async (t) 
   for (const [name, share] of [
     ['Start rollout', 100],
     ['Roll back v2', undefined],
-    ['Retry rollout', 100],
+    ['Redeploy', 100],
   ]) {
     await button(page, name).click();
     await confirm(page, name);

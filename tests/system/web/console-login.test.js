@@ -145,7 +145,7 @@ for (const [name, own, other] of [
 
     await page.keyboard.press('Escape');
     await page.context().clearCookies();
-    await page.getByRole('button', { name: 'Retry rollout' }).click();
+    await page.getByRole('button', { name: 'Redeploy' }).click();
     await page
       .getByRole('dialog')
       .getByText(/session has expired/)
