@@ -136,6 +136,11 @@ test('the root cause is listed before the services it affects', async (t) => {
   ]);
   await shop.servers('a-front', 'v1', 1, '--calls', 'cart');
   await shop.caller('a-front', '--rate', '30');
+  // A rollback is only suggested if the old release is known to have done better.
+  await until('requests to v3', async () => {
+    const { groups } = await shop.cli('status', 'stock');
+    return groups.some((group) => group.name === 'v3' && group.requests > 50);
+  });
   await shop.cli('switch', 'stock', 'v4');
   const page = await openPage(t, browser, shop.replicas[0].url);
   const front = page.getByRole('article', { name: 'a-front' });
