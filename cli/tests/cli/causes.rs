@@ -84,6 +84,10 @@ fn cascading_failure_pages_once_and_blames_root_cause() {
         "demo caller a-front --rate 50",
     ]
     .map(|line| start(&registry, line));
+    // A rollback is only suggested if the old release is known to have done better.
+    registry.until(&["status", "stock"], |status| {
+        status["groups"][0]["requests"].as_u64() > Some(50)
+    });
     registry.json(&["switch", "stock", "v4", "--reason", "sale"]);
 
     let rollback = "trimtab rollback stock v4";
