@@ -61,7 +61,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
 
     // Warm up until callers have their first views and every instance has request totals.
     sleep(profile.rollout_duration / 6).await;
-    let baseline_cpu = measure_leader_cpu(&cluster, profile.rollout_duration / 3).await?;
+    let baseline_cpu = measure_leader_cpu(&cluster, profile.rollout_duration).await?;
 
     for service in &services {
         start(&mut client, service, profile.rollout_step).await?;
