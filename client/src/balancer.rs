@@ -203,7 +203,11 @@ impl BalancerBuilder {
     ///
     /// End users mustn't be able to make an instance look unhealthy, so when this is enabled:
     ///
-    /// - A request's `grpc-timeout` header is dropped.
+    /// - A request's `grpc-timeout` header is dropped, and CONNECT requests are rejected.
+    /// - A 501 response counts as a client error.
+    /// - Dropping a request never counts toward ejection, so set a [`timeout`](Self::timeout) to
+    ///   eject instances that hang.
+    /// - A response that breaks or times out after being read slowly doesn't count as an error.
     /// - If a gRPC request times out or gets no successful response while its request stream is
     ///   stalled, it doesn't count as an error.
     ///

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::USER_AGENT;
-use http::{Request, Response, request};
+use http::{Method, Request, Response, StatusCode, request};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use rand::RngExt;
@@ -186,6 +186,14 @@ impl Call {
     async fn run(mut self: Box<Self>) -> Result<Response<ResponseBody>, Error> {
         self.channel.check_running()?;
 
+        // Some servers, such as Node.js, close the connection instead of rejecting the request.
+        if self.options.is_untrusted && self.head.method == Method::CONNECT {
+            return Err(Error::invalid(
+                "CONNECT requests from end users are not forwarded; see \
+                 BalancerBuilder::untrusted_requests",
+            ));
+        }
+
         // Don't send a request whose deadline has already passed, since the timeout would count
         // against an instance that never had a chance to respond.
         if self
@@ -264,6 +272,15 @@ impl Call {
         match self.send(&mut in_flight) {
             Some(response) => {
                 self.mark_retried();
+
+                // This outcome stands if the application drops the request. A late cancellation
+                // counts toward ejection, but not when an end user may have chosen its timing.
+                in_flight.set_outcome(if self.options.is_untrusted {
+                    Outcome::Abandoned
+                } else {
+                    Outcome::Canceled
+                });
+
                 let timeout = if self.options.idempotent {
                     self.options.retry.attempt_timeout
                 } else {
@@ -553,7 +570,10 @@ impl Call {
         in_flight.call.is_retried = false;
 
         // `None` means that the outcome depends on the body or trailers.
-        let outcome = if head_outcome.is_some() {
+        let outcome = if self.options.is_untrusted && head.status == StatusCode::NOT_IMPLEMENTED {
+            // Servers return this for a method or transfer encoding that they don't know.
+            Some(Outcome::ClientError)
+        } else if head_outcome.is_some() {
             head_outcome
         } else if self.is_grpc && !is_grpc && !self.options.is_untrusted {
             // A non-gRPC response to a gRPC request means that the server speaks the wrong
@@ -575,6 +595,9 @@ impl Call {
 
         let channel = Arc::clone(&self.channel);
         let mut body = ResponseBody::new(incoming, &head, channel, in_flight, self.deadline);
+        if self.options.is_untrusted {
+            body.track_pauses();
+        }
         if let Some(SocketClosed(closed)) = head.extensions.remove() {
             body.end_request_after(closed.cancelled_owned());
         } else if let Some(outcome) = outcome {

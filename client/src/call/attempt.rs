@@ -48,13 +48,10 @@ impl Attempts {
     pub(crate) fn add(
         &mut self,
         number: usize,
-        mut in_flight: InFlight,
+        in_flight: InFlight,
         response: PendingResponse,
         timeout: Option<Duration>,
     ) {
-        // This outcome stands if the application drops the request.
-        in_flight.set_outcome(Outcome::Canceled);
-
         let endpoint = in_flight.endpoint();
         let span = tracing::debug_span!(
             "attempt",

@@ -5,6 +5,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Version, response};
@@ -22,6 +23,9 @@ use crate::error::Error;
 use crate::error::error_chain;
 use crate::service::ServiceChannel;
 
+/// The shortest write timeout that we expect a server to use.
+const SERVER_WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
 /// A streaming response body. The request counts as in flight until this completes or is dropped.
 pub struct ResponseBody {
     inner: Incoming,
@@ -37,6 +41,15 @@ pub struct ResponseBody {
     deadline: Option<CallDeadline>,
     /// Timer for `deadline`. Created lazily, because most bodies arrive along with the headers.
     timer: Option<Pin<Box<Sleep>>>,
+    /// Only tracked if an end user may be setting the pace.
+    pauses: Option<Pauses>,
+}
+
+/// The time that the application has spent not reading a response body.
+struct Pauses {
+    /// Excludes the current pause.
+    total: Duration,
+    paused_since: Option<Instant>,
 }
 
 impl ResponseBody {
@@ -50,9 +63,11 @@ impl ResponseBody {
         // HTTP callers often check the status and drop the body unread. Default the outcome to
         // success, so that dropping the body doesn't count as a cancellation.
         let is_grpc = is_grpc(&head.headers);
-        if !is_grpc {
-            in_flight.set_outcome(Outcome::Success);
-        }
+        in_flight.set_outcome(if is_grpc {
+            Outcome::Canceled
+        } else {
+            Outcome::Success
+        });
 
         Self {
             inner,
@@ -63,7 +78,38 @@ impl ResponseBody {
             version: head.version,
             deadline,
             timer: None,
+            pauses: None,
         }
+    }
+
+    /// Excuses the instance for a timeout or truncation that slow reading may have caused.
+    pub(crate) fn track_pauses(&mut self) {
+        self.pauses = Some(Pauses {
+            total: Duration::ZERO,
+            paused_since: Some(Instant::now()),
+        });
+    }
+
+    /// Polls for the next frame. The application is paused from each frame until its next poll.
+    fn poll_inner(&mut self, cx: &mut Context<'_>) -> Poll<Option<PolledFrame>> {
+        let polled = Pin::new(&mut self.inner).poll_frame(cx);
+        if let Some(pauses) = &mut self.pauses {
+            let now = Instant::now();
+            pauses.total += now.saturating_duration_since(pauses.paused_since.unwrap_or(now));
+            pauses.paused_since = polled.is_ready().then_some(now);
+        }
+        polled
+    }
+
+    /// Returns `true` if pauses used up half of the timeout, or the server may have given up.
+    fn was_read_slowly(&self) -> bool {
+        let limit = match self.deadline {
+            Some(deadline) => SERVER_WRITE_TIMEOUT_MIN.min(deadline.timeout / 2),
+            None => SERVER_WRITE_TIMEOUT_MIN,
+        };
+        self.pauses
+            .as_ref()
+            .is_some_and(|pauses| pauses.total >= limit)
     }
 
     /// Sets the outcome determined by the headers. The request stays in flight if a body follows.
@@ -188,7 +234,11 @@ impl ResponseBody {
             address: self.address(),
             reason,
         };
-        self.end(outcome);
+        if self.was_read_slowly() {
+            self.end_with_status(requests::Status::STREAM_CLOSED, Outcome::Success);
+        } else {
+            self.end(outcome);
+        }
         error
     }
 }
@@ -204,17 +254,17 @@ impl Body for ResponseBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         let this = &mut *self;
-        let polled = Pin::new(&mut this.inner).poll_frame(cx);
+        let polled = this.poll_inner(cx);
 
         if this.is_past_deadline(&polled, cx) {
             let error = match polled {
                 // The instance didn't finish the response in time.
-                Poll::Pending => this.end_with_timeout(requests::Status::TIMEOUT, Outcome::Failure),
-                // The deadline expired while data was available, so the application may have been
-                // reading too slowly. Don't blame the instance.
-                Poll::Ready(_) => {
-                    this.end_with_timeout(requests::Status::STREAM_CLOSED, Outcome::Success)
+                Poll::Pending if !this.was_read_slowly() => {
+                    this.end_with_timeout(requests::Status::TIMEOUT, Outcome::Failure)
                 }
+                // Data was available, or the application has been reading too slowly. Don't blame
+                // the instance.
+                _ => this.end_with_timeout(requests::Status::STREAM_CLOSED, Outcome::Success),
             };
             return Poll::Ready(Some(Err(error)));
         }

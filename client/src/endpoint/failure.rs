@@ -68,6 +68,12 @@ pub(crate) fn classify_error(error: &hyper::Error, version: Version) -> Outcome 
         // that the server didn't process this request.
         Some(Reason::REFUSED_STREAM) if cause.is_reset() && cause.is_remote() => Outcome::NotSent,
         Some(Reason::NO_ERROR) if cause.is_go_away() && cause.is_remote() => Outcome::NotSent,
+        // HTTP/2's equivalent of a 400 (section 8.1.1). grpc-go uses FRAME_SIZE_ERROR for a 431.
+        Some(Reason::PROTOCOL_ERROR | Reason::FRAME_SIZE_ERROR)
+            if cause.is_reset() && cause.is_remote() =>
+        {
+            Outcome::ClientError
+        }
         Some(_) if cause.is_reset() => Outcome::Failure,
         Some(_) => Outcome::ConnectionLost,
         // The request cannot be sent over HTTP/2.

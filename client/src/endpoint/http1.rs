@@ -3,25 +3,30 @@
 //! Each connection carries one request at a time. Connections are opened on demand, because an
 //! unused one would tie up a thread on a thread-per-connection server.
 
+mod socket;
+
 use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::header::HOST;
 use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
+use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
 use crate::endpoint::error::{CloseReason, ConnectError};
 use crate::endpoint::failure::Failure;
+use crate::endpoint::http1::socket::{Socket, SocketState};
 use crate::endpoint::open_connections::{ConnectionGuard, is_at_hard_limit, is_at_soft_limit};
 use crate::tls::ClientStream;
 
@@ -41,6 +46,10 @@ const CONNECTS_MAX: usize = 64;
 /// Only matters while the process is at its connection limit.
 const CAPACITY_CHECKS: u32 = 10;
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The largest request body that a server is assumed to have read even if it refused the request.
+/// Servers read this much along with the headers.
+const SMALL_BODY_BYTES_MAX: u64 = 4_096;
 
 pub(crate) struct Pool {
     state: Mutex<State>,
@@ -67,6 +76,7 @@ struct IdleConnection {
 
 pub(crate) struct Connection {
     sender: SendRequest<Body>,
+    socket: Arc<SocketState>,
     closed: SocketClosed,
 }
 
@@ -92,7 +102,9 @@ impl Pool {
     pub(crate) fn take_idle(&self) -> Option<Connection> {
         let mut state = self.state.lock();
         while let Some(IdleConnection { connection, .. }) = state.idle.pop() {
-            if connection.sender.is_ready() {
+            if connection.sender.is_ready()
+                && !connection.socket.is_write_closed.load(Ordering::Acquire)
+            {
                 return Some(connection);
             }
         }
@@ -141,19 +153,20 @@ impl Pool {
         stream: ClientStream,
         guard: ConnectionGuard,
     ) -> Result<Connection, CloseReason> {
-        // An upgraded socket outlives its connection task, so the socket itself must own the drop
-        // guards. The `InspectReader` closure exists only to attach the guards to the socket.
         let closed = CancellationToken::new();
-        let guards = (closed.clone().drop_guard(), guard);
-        let socket = InspectReader::new(stream, move |_| {
-            let _guards = &guards;
-        });
+        let state = Arc::new(SocketState::default());
+        let socket = Socket {
+            stream,
+            state: Arc::clone(&state),
+            _guards: (closed.clone().drop_guard(), guard),
+        };
 
         let (sender, connection) = handshake(TokioIo::new(socket)).await?;
         self.state.lock().tasks.spawn(connection.with_upgrades());
 
         Ok(Connection {
             sender,
+            socket: state,
             closed: SocketClosed(closed),
         })
     }
@@ -165,6 +178,9 @@ impl Pool {
         mut request: Request<Body>,
     ) -> Result<Response<Incoming>, Failure> {
         to_origin_form(&mut request);
+        let body_size = request.body().size_hint().upper();
+        let is_upload = body_size.is_none_or(|size| size > SMALL_BODY_BYTES_MAX);
+
         let mut response = match connection.sender.try_send_request(request).await {
             Ok(response) => response,
             Err(error) => {
@@ -176,8 +192,16 @@ impl Pool {
         };
         self.state.lock().last_response_at = Some(Instant::now());
 
+        if response.extensions().get::<OnUpgrade>().is_some() {
+            connection.socket.is_upgraded.store(true, Ordering::Release);
+        }
+
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             response.extensions_mut().insert(connection.closed);
+        } else if is_upload && !response.status().is_success() {
+            // A server that leaves an upload unread may close the connection without warning, which
+            // would fail the next request.
+            drop(connection);
         } else if connection.sender.is_ready() {
             self.put_idle(connection);
         } else {

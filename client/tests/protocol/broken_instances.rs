@@ -125,7 +125,7 @@ async fn respond(mut stream: TcpStream, response: &[u8], counts: &Counts) -> std
 }
 
 /// Starts a listener that passes each connection and its index to `serve`. Returns the address.
-async fn listen<F>(serve: impl Fn(usize, TcpStream) -> F + Send + 'static) -> String
+pub async fn listen<F>(serve: impl Fn(usize, TcpStream) -> F + Send + 'static) -> String
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -141,7 +141,7 @@ where
 }
 
 /// Serves an HTTP/2 connection with `handler`, allowing up to `streams` concurrent streams.
-async fn serve<F>(
+pub async fn serve<F>(
     stream: TcpStream,
     streams: u32,
     handler: impl Fn(Request<RecvStream>, SendResponse<Bytes>) -> F,
@@ -166,7 +166,7 @@ async fn stream_or_respond(request: Request<RecvStream>, mut response: SendRespo
     }
 }
 
-async fn client_for(instances: &[&str]) -> (FakeRegistry, Client) {
+pub async fn client_for(instances: &[&str]) -> (FakeRegistry, Client) {
     let registry = FakeRegistry::start().await.unwrap();
     let mut service = FakeService::new("catalog").weight("v1", 10_000);
     for address in instances {

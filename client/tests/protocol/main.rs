@@ -8,6 +8,7 @@ mod broken_instances;
 mod cold_start;
 mod draining;
 mod dropped_client;
+mod end_users;
 mod fake_registry;
 mod faulty_registry;
 mod http_requests;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use futures_util::{StreamExt, stream};
-use http::Request;
+use http::{Method, Request};
 use tokio::time::{sleep, timeout};
 use tower::ServiceExt;
 use trimtab_client::http_client::HttpService;
@@ -27,9 +27,12 @@ struct Proxy {
 }
 
 impl Proxy {
-    /// Starts an instance, and sends one request to establish its usual latency.
     async fn start() -> Self {
-        let server = Server::node().await;
+        Self::in_front_of(Server::node().await).await
+    }
+
+    /// Sends one request to establish the instance's usual latency.
+    async fn in_front_of(server: Server) -> Self {
         let registry = registry_with(&[&server.address]).await;
         let client = Client::new(&registry.endpoint()).unwrap();
         let proxy = Self {
@@ -54,9 +57,14 @@ impl Proxy {
 
     /// Waits for pending load reports, then returns the number of errors reported.
     async fn errors(&self) -> u64 {
+        self.errors_after(0).await
+    }
+
+    /// Like [`Proxy::errors`], when earlier requests have caused `client_errors`.
+    async fn errors_after(&self, client_errors: u64) -> u64 {
         assert!(self.forward(post("/missing", Body::empty())).await);
         let reported = self.registry.until("the last request", |clients| {
-            clients.load("app", "v1").client_errors > 0
+            clients.load("app", "v1").client_errors > client_errors
         });
         reported.await.unwrap().load("app", "v1").errors
     }
@@ -102,6 +110,51 @@ async fn forged_grpc_content_type_is_not_blamed_on_the_instance() {
 
     assert!(proxy.forward(request).await);
     assert_eq!(proxy.errors().await, 0);
+}
+
+/// Returns requests with an unusual method, path or header.
+fn unusual_requests() -> Vec<Request<Body>> {
+    let long = "x".repeat(60_000);
+    let mut requests = vec![post(&format!("/{long}"), Body::empty())];
+
+    for method in ["BREW", "CONNECT", "HEAD", "TRACE"] {
+        let mut request = post("/", Body::empty());
+        *request.method_mut() = method.parse().unwrap();
+        requests.push(request);
+    }
+
+    for (name, value) in [
+        ("cookie", long.as_str()),
+        ("connection", "close"),
+        ("expect", "100-continue"),
+        ("expect", "a miracle"),
+        ("host", "not a host"),
+        ("transfer-encoding", "gzip, chunked"),
+        ("upgrade", "websocket"),
+    ] {
+        let mut request = post("/", upload(Duration::ZERO, Ok("last")));
+        request.headers_mut().insert(name, value.parse().unwrap());
+        requests.push(request);
+    }
+    requests
+}
+
+#[tokio::test]
+async fn unusual_requests_are_not_blamed_on_the_instance() {
+    let locations = "location / { return 200; } location /missing { return 404; }";
+    for server in [Server::node().await, Server::nginx("", locations).await] {
+        let proxy = Proxy::in_front_of(server).await;
+
+        let mut client_errors = 0;
+        for request in unusual_requests() {
+            let is_connect = request.method() == Method::CONNECT;
+            match proxy.service.clone().oneshot(request).await {
+                Ok(response) => client_errors += u64::from(!response.status().is_success()),
+                Err(error) => assert!(is_connect, "{error}"),
+            }
+        }
+        assert_eq!(proxy.errors_after(client_errors).await, 0);
+    }
 }
 
 #[tokio::test]
