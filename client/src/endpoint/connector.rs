@@ -60,7 +60,9 @@ impl Connector {
         #[cfg(target_os = "linux")]
         tcp.set_tcp_user_timeout(match context.protocol {
             Protocol::Http2 { .. } => Some(HTTP2_USER_TIMEOUT),
-            Protocol::Http1 { tcp_user_timeout } => tcp_user_timeout,
+            Protocol::Http1 {
+                tcp_user_timeout, ..
+            } => tcp_user_timeout,
             Protocol::Tcp => None,
         });
 

@@ -28,7 +28,10 @@ pub(crate) enum Protocol {
     },
     /// Connections are opened on demand. An endpoint counts as connected once a probe succeeds, and
     /// stays that way until a request fails to connect.
-    Http1 { tcp_user_timeout: Option<Duration> },
+    Http1 {
+        tcp_user_timeout: Option<Duration>,
+        idle_timeout: Duration,
+    },
     /// The application has its own connections, and this crate only probes the endpoint.
     Tcp,
 }

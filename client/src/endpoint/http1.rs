@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use http::header::HOST;
-use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
+use http::header::{COOKIE, HOST};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
@@ -29,10 +29,6 @@ use crate::endpoint::failure::Failure;
 use crate::endpoint::http1::socket::{Socket, SocketState};
 use crate::endpoint::open_connections::{ConnectionGuard, is_at_hard_limit, is_at_soft_limit};
 use crate::tls::ClientStream;
-
-/// How long idle connections are kept. Many servers and proxies have a one-minute idle timeout.
-/// Staying below that avoids sending a request just as the server closes the connection.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// The number of connections that each endpoint may have even when the process has reached its
 /// overall connection limit.
@@ -52,6 +48,7 @@ const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const SMALL_BODY_BYTES_MAX: u64 = 4_096;
 
 pub(crate) struct Pool {
+    idle_timeout: Duration,
     state: Mutex<State>,
     connect_permits: Semaphore,
     became_idle: Notify,
@@ -87,22 +84,22 @@ pub(crate) struct Connection {
 #[derive(Clone)]
 pub(crate) struct SocketClosed(pub(crate) CancellationToken);
 
-impl Default for Pool {
-    fn default() -> Self {
+impl Pool {
+    pub(crate) fn new(idle_timeout: Duration) -> Self {
         Self {
+            idle_timeout,
             state: Mutex::default(),
             connect_permits: Semaphore::new(CONNECTS_MAX),
             became_idle: Notify::new(),
         }
     }
-}
 
-impl Pool {
     /// Takes the most recently used idle connection.
     pub(crate) fn take_idle(&self) -> Option<Connection> {
         let mut state = self.state.lock();
-        while let Some(IdleConnection { connection, .. }) = state.idle.pop() {
-            if connection.sender.is_ready()
+        while let Some(IdleConnection { connection, since }) = state.idle.pop() {
+            if since.elapsed() < self.idle_timeout
+                && connection.sender.is_ready()
                 && !connection.socket.is_write_closed.load(Ordering::Acquire)
             {
                 return Some(connection);
@@ -178,6 +175,7 @@ impl Pool {
         mut request: Request<Body>,
     ) -> Result<Response<Incoming>, Failure> {
         to_origin_form(&mut request);
+        join_cookies(request.headers_mut());
         let body_size = request.body().size_hint().upper();
         let is_upload = body_size.is_none_or(|size| size > SMALL_BODY_BYTES_MAX);
 
@@ -232,7 +230,7 @@ impl Pool {
             let idle_timeout = if is_at_soft_limit() {
                 INTERVAL
             } else {
-                IDLE_TIMEOUT
+                self.idle_timeout
             };
 
             let mut state = self.state.lock();
@@ -270,5 +268,19 @@ fn to_origin_form(request: &mut Request<Body>) {
     }
     if let Some(path) = uri.path_and_query {
         *request.uri_mut() = Uri::from(path);
+    }
+}
+
+/// Joins the `cookie` fields that HTTP/2 allows a client to split (RFC 9113, section 8.2.3).
+fn join_cookies(headers: &mut HeaderMap) {
+    let cookies = headers.get_all(COOKIE);
+    if cookies.iter().count() < 2 {
+        return;
+    }
+
+    let parts: Vec<&[u8]> = cookies.iter().map(HeaderValue::as_bytes).collect();
+    if let Ok(mut joined) = HeaderValue::from_bytes(&parts.join(&b"; "[..])) {
+        joined.set_sensitive(true);
+        headers.insert(COOKIE, joined);
     }
 }

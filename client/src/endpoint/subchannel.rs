@@ -8,6 +8,7 @@ mod task;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
 
 use http::uri::{Authority, Scheme};
 use http::{Request, Response};
@@ -80,6 +81,10 @@ impl Subchannel {
         } else {
             Scheme::HTTP
         };
+        let idle_timeout = match context.protocol {
+            Protocol::Http1 { idle_timeout, .. } => idle_timeout,
+            Protocol::Http2 { .. } | Protocol::Tcp => Duration::ZERO,
+        };
         let http2 = ConnectionSet::new(Arc::clone(&stats), Arc::clone(&context.stream_freed));
         let subchannel = Arc::new(Self {
             address: Arc::clone(address),
@@ -88,7 +93,7 @@ impl Subchannel {
             context,
             stats,
             http2: Arc::new(http2),
-            http1: Arc::default(),
+            http1: Arc::new(http1::Pool::new(idle_timeout)),
             received_data: Arc::default(),
             connects_without_response: AtomicU32::new(0),
             responded: Notify::new(),

@@ -17,6 +17,9 @@ use crate::http_client::service::{HttpService, Settings};
 /// The same default as reqwest's.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Below the one-minute idle timeout of many servers and proxies.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(50);
+
 /// Configures an HTTP client. Created by [`Client::http`](crate::Client::http).
 #[derive(Debug, Clone)]
 #[must_use = "call build_reqwest(), build_middleware() or build_service() to get the client"]
@@ -36,6 +39,7 @@ impl HttpBuilder {
                 headers: HeaderMap::new(),
                 uses_http2: false,
                 tcp_user_timeout: Some(TCP_USER_TIMEOUT),
+                pool_idle_timeout: POOL_IDLE_TIMEOUT,
             },
             services: Vec::new(),
             #[cfg(feature = "reqwest")]
@@ -74,6 +78,16 @@ impl HttpBuilder {
     /// `None`.
     pub fn tcp_user_timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
         self.settings.tcp_user_timeout = timeout.into();
+        self
+    }
+
+    /// Sets how long an idle HTTP/1.1 connection may be reused. Defaults to 50 seconds, and `None`
+    /// removes the limit.
+    ///
+    /// Keep this below your servers' idle timeout, which is 5 seconds in Node.js and uvicorn.
+    /// Otherwise, a request fails if it's sent just as the server closes the connection.
+    pub fn pool_idle_timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
+        self.settings.pool_idle_timeout = timeout.into().unwrap_or(Duration::MAX);
         self
     }
 

@@ -57,6 +57,7 @@ pub(super) struct Settings {
     pub(super) headers: HeaderMap,
     pub(super) uses_http2: bool,
     pub(super) tcp_user_timeout: Option<Duration>,
+    pub(super) pool_idle_timeout: Duration,
 }
 
 /// A service's channel and request options.
@@ -200,6 +201,7 @@ impl Settings {
         } else {
             builder.channel(Protocol::Http1 {
                 tcp_user_timeout: self.tcp_user_timeout,
+                idle_timeout: self.pool_idle_timeout,
             })?
         };
 

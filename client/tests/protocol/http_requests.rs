@@ -28,6 +28,8 @@ use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::server::Server;
 
+use crate::broken_instances::{client_for, listen};
+use crate::end_users::serve_app;
 use crate::in_flight::until_in_flight;
 use crate::serving::Running;
 
@@ -477,4 +479,37 @@ fn requests_fail_clearly_after_the_client_runtime_shuts_down() {
 
     let error = runtime().block_on(http.get(URL).send()).unwrap_err();
     assert!(matches!(error.into(), Error::RuntimeShutDown));
+}
+
+#[tokio::test]
+async fn split_cookies_are_joined_for_http1() {
+    let echo = async |headers: HeaderMap| headers["cookie"].to_str().unwrap().to_owned();
+    let catalog = Catalog::start(&[("v1", Router::new().fallback(echo))]).await;
+
+    let request = catalog.http.get(URL).header("cookie", "a=1");
+    assert_eq!(text(request.header("cookie", "b=2")).await, "a=1; b=2");
+}
+
+#[tokio::test]
+async fn connection_is_only_reused_within_the_pool_idle_timeout() {
+    let instance =
+        listen(|number, stream| serve_app(stream, Router::new().fallback(number.to_string())));
+    let (_registry, client) = client_for(&[&instance.await]).await;
+    let is_reused =
+        async |http: &ClientWithMiddleware| text(http.get(URL)).await == text(http.get(URL)).await;
+
+    let unlimited = client.http().pool_idle_timeout(None);
+    let unlimited = unlimited.build_reqwest().unwrap();
+    eventually(
+        "reuse",
+        async || is_reused(&unlimited).await,
+        |is_reused| *is_reused,
+    )
+    .await;
+
+    let expired = client.http().pool_idle_timeout(Duration::ZERO);
+    let expired = expired.build_reqwest().unwrap();
+    for _ in 0..10 {
+        assert!(!is_reused(&expired).await);
+    }
 }

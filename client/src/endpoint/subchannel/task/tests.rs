@@ -60,6 +60,7 @@ async fn http1_response_restores_an_endpoint_whose_probe_is_stuck() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let protocol = Protocol::Http1 {
         tcp_user_timeout: None,
+        idle_timeout: std::time::Duration::MAX,
     };
     let channel = channel_to(&listener, protocol);
     let mut in_flight = pick(&channel).await;
