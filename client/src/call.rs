@@ -355,6 +355,7 @@ impl Call {
             service: self.channel.service().to_string(),
             address: endpoint.connection.address().to_string(),
             reason: failure.reason,
+            source: failure.source,
         }));
         if let Some(unsent) = failure.unsent {
             self.body.restore(unsent);
@@ -543,6 +544,7 @@ impl Call {
                 service: self.channel.service().to_string(),
                 address: String::new(),
                 reason: "the request could not be attempted".to_owned(),
+                source: None,
             }),
         }
     }

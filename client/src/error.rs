@@ -104,8 +104,10 @@ pub enum Error {
         service: String,
         /// The instance's address.
         address: String,
-        /// The underlying transport error.
+        /// A description of the failure, including its causes.
         reason: String,
+        /// The underlying error, such as a [`hyper::Error`], if there is one.
+        source: Option<BoxError>,
     },
 
     /// The operation timed out.
@@ -349,7 +351,7 @@ pub(crate) fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut source = error.source();
     while let Some(cause) = source {
         let cause_text = cause.to_string();
-        if !text.ends_with(&cause_text) {
+        if !text.contains(&cause_text) {
             text.push_str(": ");
             text.push_str(&cause_text);
         }

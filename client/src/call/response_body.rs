@@ -12,6 +12,7 @@ use http::{HeaderMap, Version, response};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep, sleep_until};
+use tower::BoxError;
 use trimtab_proto::requests;
 
 use crate::call::classify::{self, is_grpc};
@@ -228,11 +229,17 @@ impl ResponseBody {
     }
 
     /// Records the outcome and returns an error for the truncated response.
-    fn end_with_error(&mut self, outcome: Outcome, reason: String) -> Error {
+    fn end_with_error(
+        &mut self,
+        outcome: Outcome,
+        reason: String,
+        source: Option<BoxError>,
+    ) -> Error {
         let error = Error::Transport {
             service: self.channel.service().to_string(),
             address: self.address(),
             reason,
+            source,
         };
         if self.was_read_slowly() {
             self.end_with_status(requests::Status::STREAM_CLOSED, Outcome::Success);
@@ -283,13 +290,18 @@ impl Body for ResponseBody {
                     Outcome::ConnectionLost => Outcome::ConnectionLost,
                     _ => Outcome::Failure,
                 };
-                Some(Err(this.end_with_error(outcome, error_chain(&error))))
+                let reason = error_chain(&error);
+                Some(Err(this.end_with_error(
+                    outcome,
+                    reason,
+                    Some(error.into()),
+                )))
             }
             // If the server aborts without an error, hyper ends the body normally. For gRPC, the
             // missing status reveals the truncation.
             None if this.is_grpc && this.in_flight.is_some() && this.outcome.is_none() => {
                 let reason = "the response ended without a status".to_owned();
-                Some(Err(this.end_with_error(Outcome::Failure, reason)))
+                Some(Err(this.end_with_error(Outcome::Failure, reason, None)))
             }
             None => {
                 if let Some(in_flight) = &mut this.in_flight {

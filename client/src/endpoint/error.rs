@@ -17,7 +17,7 @@ pub(crate) enum ConnectError {
     InvalidAddress,
     /// The DNS lookup or TCP connect failed. Boxed because hyper-util's error type is private.
     #[error("{}", error_chain(&**.0))]
-    Tcp(BoxError),
+    Tcp(#[source] BoxError),
     #[error("connection timed out after {0:.1?}")]
     Timeout(Duration),
     #[error(transparent)]

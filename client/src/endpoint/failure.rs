@@ -8,6 +8,7 @@ use http::{Request, Response, Version};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
 use tonic::body::Body;
+use tower::BoxError;
 use trimtab_client_core::outcome::Outcome;
 
 use crate::error::error_chain;
@@ -20,6 +21,7 @@ pub(crate) type PendingResponse =
 pub(crate) struct Failure {
     pub(crate) outcome: Outcome,
     pub(crate) reason: String,
+    pub(crate) source: Option<BoxError>,
     /// The request body, if it was not sent.
     pub(crate) unsent: Option<Body>,
 }
@@ -29,6 +31,7 @@ impl Failure {
         Self {
             outcome,
             reason: reason.into(),
+            source: None,
             unsent: None,
         }
     }
@@ -43,6 +46,7 @@ impl Failure {
         Self {
             outcome,
             reason: error_chain(&error),
+            source: Some(error.into()),
             unsent,
         }
     }

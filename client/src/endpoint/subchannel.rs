@@ -162,6 +162,7 @@ impl Subchannel {
                 return Err(Failure {
                     outcome: Outcome::NotSent,
                     reason: format!("the request was not sent: {error}"),
+                    source: Some(error.into()),
                     unsent: Some(request.into_body()),
                 });
             }

@@ -1,5 +1,7 @@
 //! Instances that crash with requests in flight.
 
+use std::error::Error;
+use std::iter::successors;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -60,4 +62,20 @@ async fn get_requests_survive_an_instance_crash_under_load() {
         tokio::join!(requests, kill).0
     })
     .await;
+}
+
+#[tokio::test]
+async fn hypers_error_is_among_the_sources_of_a_transport_error() {
+    for kind in [Kind::Plain, Kind::Trimtab] {
+        let server = Server::node().await;
+        let http = Http::new(kind, &[&server.address]).await;
+
+        let error = http.post("/crash", "").await.unwrap_err();
+        let error: &(dyn Error + 'static) = &*error;
+        let mut sources = successors(Some(error), |&error| error.source());
+        assert!(
+            sources.any(|source| source.is::<hyper::Error>()),
+            "{kind:?}: {error:?}"
+        );
+    }
 }
