@@ -1,7 +1,7 @@
 //! Connections accepted by an [`Instance`](crate::Instance).
 //!
-//! With TLS enabled, callers authenticate with a client certificate. You can use their identity to
-//! authorize requests:
+//! With TLS enabled, callers authenticate with a client certificate. To authorize requests by their
+//! identity, serve [`Incoming::with_callers`] and read the [`Caller`]:
 //!
 //! ```
 //! use tonic::{Request, Status};
@@ -22,5 +22,5 @@ mod connection;
 pub(crate) mod listener;
 mod open_connections;
 
-pub use self::connection::{Caller, IncomingConnection};
+pub use self::connection::{Caller, IncomingConnection, restore_addresses};
 pub use self::listener::Incoming;

@@ -12,14 +12,16 @@ use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
-use tonic::transport::server::Connected;
+use tonic::transport::server::{Connected, TcpConnectInfo};
+use tonic::{Request, Status};
 
 use crate::tls::{self, ServerStream};
 
-/// A connection from a caller.
-pub struct IncomingConnection {
+/// A connection from a caller. tonic adds its connect info, `I`, to each request's extensions.
+pub struct IncomingConnection<I = TcpConnectInfo> {
     stream: ServerStream,
     caller: Caller,
+    connect_info: I,
     /// For a plaintext connection to a TLS instance, tracks whether plaintext is still allowed.
     pub(super) allow_plaintext: Option<Arc<AtomicBool>>,
     state: Arc<AbortState>,
@@ -37,8 +39,8 @@ struct AbortState {
 
 /// The caller at the other end of a connection.
 ///
-/// With tonic, read the `Caller` from the request's extensions. `Request::remote_addr` returns
-/// `None`.
+/// With tonic, serve [`incoming.with_callers()`](super::Incoming::with_callers), and read the
+/// `Caller` from the request's extensions.
 ///
 /// With axum, serve
 /// `app.into_make_service_with_connect_info::<Caller>()`, and extract a `ConnectInfo<Caller>`. axum
@@ -48,6 +50,7 @@ struct AbortState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
     pub(super) address: SocketAddr,
+    pub(super) local_address: Option<SocketAddr>,
     pub(super) identity: Option<Arc<str>>,
 }
 
@@ -64,6 +67,35 @@ impl Caller {
     pub fn identity(&self) -> Option<&str> {
         self.identity.as_deref()
     }
+
+    fn tcp_connect_info(&self) -> TcpConnectInfo {
+        TcpConnectInfo {
+            local_addr: self.local_address,
+            remote_addr: Some(self.address),
+        }
+    }
+}
+
+/// A tonic interceptor that keeps `Request::remote_addr` and `Request::local_addr` working on a
+/// server that uses [`Incoming::with_callers`](super::Incoming::with_callers).
+///
+/// ```
+/// use tonic::service::InterceptorLayer;
+/// use tonic::transport::Server;
+/// use trimtab_client::incoming::restore_addresses;
+///
+/// let server = Server::builder().layer(InterceptorLayer::new(restore_addresses));
+/// ```
+///
+/// # Errors
+///
+/// Never fails.
+pub fn restore_addresses(mut request: Request<()>) -> Result<Request<()>, Status> {
+    let caller = request.extensions().get::<Caller>();
+    if let Some(addresses) = caller.map(Caller::tcp_connect_info) {
+        request.extensions_mut().insert(addresses);
+    }
+    Ok(request)
 }
 
 // === impl IncomingConnection ===
@@ -89,6 +121,7 @@ impl IncomingConnection {
 
         Self {
             stream,
+            connect_info: caller.tcp_connect_info(),
             caller,
             allow_plaintext: None,
             state,
@@ -96,6 +129,20 @@ impl IncomingConnection {
         }
     }
 
+    /// Makes the caller this connection's connect info.
+    pub(super) fn with_caller(self) -> IncomingConnection<Caller> {
+        IncomingConnection {
+            stream: self.stream,
+            connect_info: self.caller.clone(),
+            caller: self.caller,
+            allow_plaintext: self.allow_plaintext,
+            state: self.state,
+            _monitor: self._monitor,
+        }
+    }
+}
+
+impl<I> IncomingConnection<I> {
     /// Returns the caller at the other end of the connection.
     pub fn caller(&self) -> &Caller {
         &self.caller
@@ -123,15 +170,15 @@ impl IncomingConnection {
     }
 }
 
-impl Connected for IncomingConnection {
-    type ConnectInfo = Caller;
+impl<I: Clone + Send + Sync + 'static> Connected for IncomingConnection<I> {
+    type ConnectInfo = I;
 
-    fn connect_info(&self) -> Caller {
-        self.caller.clone()
+    fn connect_info(&self) -> I {
+        self.connect_info.clone()
     }
 }
 
-impl AsyncRead for IncomingConnection {
+impl<I: Unpin> AsyncRead for IncomingConnection<I> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -142,7 +189,7 @@ impl AsyncRead for IncomingConnection {
     }
 }
 
-impl AsyncWrite for IncomingConnection {
+impl<I: Unpin> AsyncWrite for IncomingConnection<I> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -174,7 +221,7 @@ impl AsyncWrite for IncomingConnection {
     }
 }
 
-impl fmt::Debug for IncomingConnection {
+impl<I> fmt::Debug for IncomingConnection<I> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("IncomingConnection")
             .field(&self.caller)

@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::{fmt, io};
 
+use futures_util::TryStreamExt as _;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -131,6 +132,16 @@ impl Incoming {
         }
     }
 
+    /// Makes tonic add a [`Caller`] to each request's extensions.
+    ///
+    /// tonic only supports one kind of connect info, so `Request::remote_addr` then returns `None`
+    /// unless you also add the [`restore_addresses`](super::restore_addresses) interceptor.
+    pub fn with_callers(
+        self,
+    ) -> impl Stream<Item = Result<IncomingConnection<Caller>, Infallible>> {
+        self.map_ok(IncomingConnection::with_caller)
+    }
+
     pub(crate) fn connections(&self) -> Connections {
         self.connections.clone()
     }
@@ -227,6 +238,7 @@ impl Incoming {
     fn accept_plaintext(&self, socket: TcpStream, address: SocketAddr) -> IncomingConnection {
         let caller = Caller {
             address,
+            local_address: socket.local_addr().ok(),
             identity: None,
         };
         let aborted = self.connections.abort.clone().cancelled_owned();
@@ -311,6 +323,7 @@ async fn handshake(
 ) -> io::Result<SecuredConnection> {
     // An identity filter rules out plaintext, since there would be no identity to check.
     let allow_plaintext = tls.allow.is_none() && tls.allow_plaintext.load(Ordering::Relaxed);
+    let local_address = socket.local_addr().ok();
     let accepting = tls::accept(socket, tls.credentials, allow_plaintext);
     let accepted = timeout(HANDSHAKE_TIMEOUT, accepting).await??;
 
@@ -334,7 +347,11 @@ async fn handshake(
         }
     };
 
-    let caller = Caller { address, identity };
+    let caller = Caller {
+        address,
+        local_address,
+        identity,
+    };
     let mut connection =
         IncomingConnection::new(accepted.stream, caller, &connections.open, aborted);
     if connection.caller().identity.is_none() {

@@ -13,6 +13,7 @@ mod fake_registry;
 mod faulty_registry;
 mod http_requests;
 mod in_flight;
+mod peer_addresses;
 mod registration;
 mod registry;
 mod reports;

@@ -71,7 +71,9 @@ impl SecureInstance {
             instance
                 .listener(listener)
                 .unwrap()
-                .serve(|incoming, stop| server.serve_with_incoming_shutdown(incoming, stop))
+                .serve(|incoming, stop| {
+                    server.serve_with_incoming_shutdown(incoming.with_callers(), stop)
+                })
         });
         Self { server, requests }
     }
