@@ -44,6 +44,7 @@ pub struct InstanceBuilder {
     readiness: Option<ReadinessHandle>,
     signal: Option<BoxFuture<'static, ()>>,
     drain_timeout: Duration,
+    drain_delay: Duration,
     grace_period: Duration,
 }
 
@@ -62,6 +63,7 @@ impl InstanceBuilder {
             readiness: None,
             signal: None,
             drain_timeout: DRAIN_TIMEOUT,
+            drain_delay: Duration::ZERO,
             grace_period: GRACE_PERIOD,
         }
     }
@@ -191,6 +193,16 @@ impl InstanceBuilder {
         self
     }
 
+    /// Sets how long the instance keeps accepting connections after the drain. Defaults to zero.
+    ///
+    /// Use this for callers that can't confirm a drain, such as a load balancer outside Trimtab. It
+    /// applies even if [`register`](Self::register) is disabled. The delay lengthens the shutdown,
+    /// so extend your process manager's timeout to match.
+    pub fn drain_delay(mut self, delay: Duration) -> Self {
+        self.drain_delay = delay;
+        self
+    }
+
     /// Sets how long in-flight requests and streams may continue after the drain. Any remaining
     /// connections are then closed. Defaults to 10 seconds.
     pub fn grace_period(mut self, period: Duration) -> Self {
@@ -279,6 +291,7 @@ impl InstanceBuilder {
             readiness: self.readiness.unwrap_or_else(ReadinessHandle::ready),
             signal: self.signal,
             drain_timeout: self.drain_timeout,
+            drain_delay: self.drain_delay,
             grace_period: self.grace_period,
         })
     }

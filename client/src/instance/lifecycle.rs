@@ -1,5 +1,6 @@
 //! Runs an instance's server and sequences its registration, drain and shutdown.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::future::pending;
 use std::net::SocketAddr;
@@ -7,8 +8,9 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, StreamExt};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -20,7 +22,7 @@ use crate::instance::readiness::ReadinessHandle;
 use crate::registration::Registration;
 use crate::registration::registered::NO_TIMEOUT;
 use crate::registry::replicas::DEFAULT_TIMEOUT;
-use crate::shutdown::shutdown_signal;
+use crate::shutdown::shutdown_signals;
 
 /// Extra time for a timed-out drain to return the list of callers that haven't acked.
 const DRAIN_MARGIN: Duration = Duration::from_millis(100);
@@ -43,6 +45,7 @@ pub struct Instance {
     /// A custom shutdown trigger, or `None` to use SIGTERM and Ctrl-C.
     pub(super) signal: Option<BoxFuture<'static, ()>>,
     pub(super) drain_timeout: Duration,
+    pub(super) drain_delay: Duration,
     pub(super) grace_period: Duration,
 }
 
@@ -54,6 +57,14 @@ pub struct Instance {
 pub struct Shutdown {
     token: CancellationToken,
     cancelled: Pin<Box<WaitForCancellationFutureOwned>>,
+}
+
+/// How far the shutdown has been escalated. Each signal cancels the next token.
+#[derive(Default)]
+struct Escalation {
+    stop: CancellationToken,
+    skip_drain: CancellationToken,
+    skip_grace_period: CancellationToken,
 }
 
 // === impl Instance ===
@@ -103,13 +114,16 @@ impl Instance {
     /// outage:
     ///
     /// 1. The instance waits up to [`drain_timeout`](crate::InstanceBuilder::drain_timeout) for
-    ///    callers to stop sending new requests.
+    ///    callers to stop sending new requests, and then for any
+    ///    [`drain_delay`](crate::InstanceBuilder::drain_delay).
     /// 2. [`Shutdown`] resolves within another second, and the server finishes its in-flight
     ///    requests.
     /// 3. Connections that are still open after the
     ///    [`grace_period`](crate::InstanceBuilder::grace_period) are closed.
     /// 4. The instance deregisters, waiting up to 5 seconds. Because this comes last, a teardown
     ///    doesn't complete while the instance is still serving.
+    ///
+    /// A second SIGTERM or Ctrl-C skips the first step, and a third skips the grace period.
     ///
     /// Tokio never uninstalls its signal handlers, so SIGTERM won't terminate a process that keeps
     /// running after this method returns.
@@ -133,12 +147,11 @@ impl Instance {
         F: IntoFuture<Output = Result<(), E>>,
         E: Into<BoxError>,
     {
-        let signal = match self.signal {
-            Some(signal) => signal,
-            None => shutdown_signal()
-                .map_err(|error| Error::Serve(error.into()))?
-                .boxed(),
+        let signals = match self.signal {
+            Some(signal) => signal.into_stream().fuse().boxed(),
+            None => shutdown_signals().map_err(|error| Error::Serve(error.into()))?,
         };
+        let escalation = Escalation::default();
 
         let connections = self.incoming.connections();
         // `TaskTracker::wait` only returns once the tracker is closed. A closed tracker still
@@ -159,6 +172,7 @@ impl Instance {
             };
             tokio::select! {
                 () = last_requests => {}
+                () = escalation.skip_grace_period.cancelled() => {}
                 () = drained.cancelled().then(|()| sleep(self.grace_period)) => tracing::warn!(
                     connections = connections.open.len(),
                     grace_period = ?self.grace_period,
@@ -169,9 +183,11 @@ impl Instance {
             server_result
         };
 
-        let registering = async {
+        let draining = async {
             // Also drain if the server exits on its own.
-            let stop = server_ended.run_until_cancelled(signal).map(drop);
+            let stop = server_ended
+                .run_until_cancelled(escalation.stop.cancelled())
+                .map(drop);
             let registration = self.registration.as_ref();
             let result = run_until_drained(
                 registration,
@@ -181,12 +197,25 @@ impl Instance {
                 self.drain_timeout,
             )
             .await;
+
+            if result.is_ok() {
+                server_ended
+                    .run_until_cancelled(sleep(self.drain_delay))
+                    .await;
+            }
             let _ = timeout(LINGER_TIMEOUT, connections.open.wait()).await;
-            drained.cancel();
             result
         };
+        let registering = async {
+            let result = escalation.skip_drain.run_until_cancelled(draining).await;
+            drained.cancel();
+            result.unwrap_or(Ok(()))
+        };
 
-        let (server_result, registration_result) = tokio::join!(serving, registering);
+        let (server_result, registration_result) = tokio::select! {
+            results = join(serving, registering) => results,
+            never = escalation.follow(signals) => match never {},
+        };
 
         if let Some(registration) = self.registration {
             deregister(registration).await;
@@ -267,6 +296,25 @@ async fn deregister(registration: Registration) {
             tracing::warn!(%error, "failed to deregister; leaving the lease to expire")
         }
         Err(_) => tracing::warn!("deregistration timed out; leaving the lease to expire"),
+    }
+}
+
+// === impl Escalation ===
+
+impl Escalation {
+    async fn follow(&self, mut signals: BoxStream<'static, ()>) -> Infallible {
+        if signals.next().await.is_some() {
+            self.stop.cancel();
+        }
+        if signals.next().await.is_some() {
+            tracing::warn!("received a second signal; skipping the drain");
+            self.skip_drain.cancel();
+        }
+        if signals.next().await.is_some() {
+            tracing::warn!("received a third signal; closing the remaining connections");
+            self.skip_grace_period.cancel();
+        }
+        pending().await
     }
 }
 

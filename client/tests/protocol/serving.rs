@@ -9,17 +9,19 @@ use axum::Router;
 use axum::extract::ConnectInfo;
 use axum::routing::any;
 use axum::serve::ListenerExt;
+use rustix::process::{getpid, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Barrier, oneshot};
 use tokio::task::{JoinError, JoinHandle};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_stream::StreamExt;
 use trimtab_client::{Client, Error, InstanceBuilder, ReadinessHandle};
 use trimtab_testing::{Clients, FakeRegistry, InstanceStatus};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
+use trimtab_tests::process::{Signal, command};
 use trimtab_tls::Expected;
 use trimtab_tls::connect::handshake;
 
@@ -186,6 +188,67 @@ async fn shutdown_completes_even_if_the_registry_and_a_request_hang() {
     registry.set_unresponsive(true);
     running.stop().await;
     assert_eq!(response(call).await, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_keeps_running_for_the_drain_delay() {
+    let delay = Duration::from_secs(60);
+    let client = Client::new(&unused_address().to_string()).unwrap();
+    let instance = client.instance("prices").register(false).drain_delay(delay);
+    let instance = instance.shutdown_on(async {}).bind(unused_address());
+
+    let started = Instant::now();
+    let served = instance.await.unwrap().serve(|_incoming, stop| async move {
+        stop.await;
+        assert!(started.elapsed() >= delay);
+        Ok::<(), Error>(())
+    });
+    served.await.unwrap();
+}
+
+/// Signals affect the whole process, so this test reruns itself in a new one.
+#[tokio::test]
+async fn second_signal_skips_the_drain_and_third_closes_connections() {
+    const MARKER: &str = "SIGNAL_TEST_PASSED";
+    let Some(passed) = std::env::var_os(MARKER) else {
+        let directory = tempfile::tempdir().unwrap();
+        let passed = directory.path().join("passed");
+        let status = command(std::env::current_exe().unwrap())
+            .arg("second_signal_skips_the_drain")
+            .env(MARKER, &passed)
+            .status();
+        assert!(status.unwrap().success() && passed.exists());
+        return;
+    };
+
+    let (registry, client) = start().await;
+    let hour = Duration::from_secs(3_600);
+    let instance = prices(&client).drain_delay(hour).grace_period(hour);
+    let instance = instance.bind(unused_address()).await.unwrap();
+    let address = instance.local_addr();
+    let (app, barrier) = slow_hello();
+    let task = tokio::spawn(
+        instance.serve(|incoming, stop| axum::serve(incoming, app).with_graceful_shutdown(stop)),
+    );
+    until_status(&registry, InstanceStatus::Ready).await;
+    let interrupt = || kill_process(getpid(), Signal::INT).unwrap();
+
+    interrupt();
+    until_status(&registry, InstanceStatus::Draining).await;
+    let mut call = TcpStream::connect(address).await.unwrap();
+    call.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
+    timeout(WAIT_TIMEOUT, barrier.wait()).await.unwrap();
+
+    interrupt();
+    let is_open = async || TcpStream::connect(address).await.is_ok();
+    eventually("the port is closed", is_open, |is_open| !is_open).await;
+    assert!(!task.is_finished());
+
+    interrupt();
+    ended(task).await.unwrap();
+    assert_eq!(response(call).await, "");
+    assert_eq!(status(&registry.clients()), None);
+    std::fs::write(passed, "").unwrap();
 }
 
 #[tokio::test]
