@@ -132,7 +132,8 @@ fn unusual_requests() -> Vec<Request<Body>> {
         ("transfer-encoding", "gzip, chunked"),
         ("upgrade", "websocket"),
     ] {
-        let mut request = post("/", upload(Duration::ZERO, Ok("last")));
+        let chunks = ["first", "last"].map(io::Result::Ok);
+        let mut request = post("/", Body::from_stream(stream::iter(chunks)));
         request.headers_mut().insert(name, value.parse().unwrap());
         requests.push(request);
     }
