@@ -22,7 +22,7 @@ use std::time::Instant;
 use http::{Request, request, response};
 use tonic::body::Body;
 pub(crate) use trimtab_client_core::balance::endpoint::Connection;
-use trimtab_client_core::balance::pick_endpoint::PickContext;
+use trimtab_client_core::balance::endpoint::PickContext;
 use trimtab_client_core::load_report::{InFlightRequest, Upload};
 pub(crate) use trimtab_client_core::outcome::Outcome;
 
@@ -52,12 +52,7 @@ impl InFlight {
         stream: Option<StreamPermit>,
     ) -> Self {
         Self {
-            call: endpoint.record_request_start(
-                request,
-                context.bucket,
-                context.follows_weights,
-                context.started,
-            ),
+            call: endpoint.record_request_start(request, context),
             endpoint,
             context,
             outcome: Outcome::Abandoned,

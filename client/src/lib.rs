@@ -65,8 +65,8 @@
 //!
 //! The route's weights select a group for each request, and its [`policy`] selects a connected
 //! instance within that group. The default policy picks the less loaded of two random instances,
-//! based on in-flight requests and latency. Instances that fail more often than their peers are
-//! temporarily ejected. Use [`Balancer::explain`] to see why an instance is or isn't receiving
+//! based on in-flight requests, latency and errors. Instances that fail more often than their peers
+//! are temporarily ejected. Use [`Balancer::explain`] to see why an instance is or isn't receiving
 //! traffic.
 //!
 //! # Retries and deadlines

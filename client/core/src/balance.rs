@@ -6,13 +6,14 @@
 //! selects an endpoint within it. A weighted group's share of traffic therefore doesn't depend on
 //! how many instances it has.
 //!
-//! Request outcomes feed back into latency estimates, outlier detection and load reports. This
-//! module does no I/O, and takes time and randomness as arguments.
+//! Request outcomes feed back into latency and error rate estimates, outlier detection and load
+//! reports. This module does no I/O, and takes time and randomness as arguments.
 
 pub mod endpoint;
 pub(crate) mod endpoint_group;
 pub mod endpoint_set;
 pub mod endpoint_stats;
+mod error_rate;
 pub mod fallback;
 mod hash_buckets;
 mod latency;
@@ -29,6 +30,8 @@ mod property_tests;
 #[cfg(test)]
 mod regression_tests;
 mod retained_endpoints;
+#[cfg(test)]
+mod simulation;
 mod slow_start;
 mod subset;
 #[cfg(test)]

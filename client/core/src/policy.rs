@@ -77,7 +77,8 @@ impl fmt::Display for FallbackPolicy {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Balancing {
-    /// Picks the less loaded of two random endpoints, based on in-flight requests and latency.
+    /// Picks the less loaded of two random endpoints, based on in-flight requests, latency and
+    /// errors.
     #[default]
     LeastLoaded,
     /// Cycles through the endpoints, weighted by capacity.

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::Rng;
-use trimtab_client_core::balance::endpoint::Endpoint;
-use trimtab_client_core::balance::pick_endpoint::{GroupChoice, PickContext, pick};
+use trimtab_client_core::balance::endpoint::{Endpoint, PickContext};
+use trimtab_client_core::balance::pick_endpoint::{GroupChoice, pick};
 use trimtab_client_core::load_report::InFlightRequest;
 pub use trimtab_client_core::outcome::Outcome;
 use trimtab_client_core::sticky::{Affinity, Bucket, StickyKey};
@@ -59,7 +59,7 @@ impl Caller {
         let picked = pick(&service.picker, choice, tried, &attempts.affinity, now, rng);
         let (endpoint, context) = picked?;
         Some(Picked {
-            call: endpoint.record_request_start(None, context.bucket, context.follows_weights, now),
+            call: endpoint.record_request_start(None, context),
             endpoint: Arc::clone(endpoint),
             context,
         })

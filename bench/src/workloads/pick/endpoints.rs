@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use http::request::Parts;
-use trimtab_client_core::balance::endpoint::{Connection, Endpoint};
+use trimtab_client_core::balance::endpoint::{Connection, Endpoint, PickContext};
 use trimtab_client_core::balance::endpoint_set::EndpointSet;
 use trimtab_client_core::balance::endpoint_stats::{ConnectionState, EndpointStats};
 use trimtab_client_core::balance::pick_endpoint::pick;
@@ -59,8 +59,16 @@ impl Endpoints {
         let now = Instant::now();
         let mut endpoint_set = EndpointSet::new(Arc::new(caller), loads, now);
         endpoint_set.apply_view(Arc::clone(view.view()), Some(1), now, FakeConnection::open);
+
+        let context = PickContext {
+            revision: 1,
+            started: now,
+            bucket: None,
+            follows_weights: true,
+            is_hashed: false,
+        };
         for endpoint in endpoint_set.endpoints() {
-            let request = endpoint.record_request_start(None, None, true, now);
+            let request = endpoint.record_request_start(None, context);
             let _ = endpoint.record_request_end(&request, Outcome::Success, now + LATENCY);
         }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::{request, response};
+use trimtab_proto::requests;
 
 use crate::balance::endpoint_stats::{ConnectionState, EndpointStats};
 use crate::load_report::{GroupLoad, InFlightRequest, Upload};
@@ -65,6 +66,24 @@ pub struct Endpoint<C> {
     pub(crate) metrics: Option<RequestCounters>,
 }
 
+/// How an endpoint was picked.
+#[derive(Debug, Clone, Copy)]
+pub struct PickContext {
+    /// The revision of the view that was used.
+    pub revision: u64,
+    /// When the attempt started.
+    pub started: Instant,
+    /// The request's bucket, if it's sticky.
+    pub bucket: Option<Bucket>,
+    /// Whether this attempt goes to the same group as the request's first attempt.
+    ///
+    /// Canary analysis excludes a retry or hedge that switched groups. Its request already had
+    /// trouble on another release, so counting it would bias the comparison.
+    pub follows_weights: bool,
+    /// Whether consistent hashing chose the endpoint, based on the request's key.
+    pub is_hashed: bool,
+}
+
 impl<C> Endpoint<C> {
     /// Returns a copy of this endpoint that records its requests in `group_load`.
     pub(crate) fn with_group_load(&self, group_load: Arc<GroupLoad>) -> Self {
@@ -100,19 +119,21 @@ impl<C: Connection> Endpoint<C> {
     }
 
     /// Records the start of a request. Must be paired with [`Endpoint::record_request_end`].
-    ///
-    /// If `follows_weights` is false, the request is excluded from observed traffic shares and
-    /// canary analysis.
     pub fn record_request_start(
         &self,
         request: Option<&request::Parts>,
-        bucket: Option<Bucket>,
-        follows_weights: bool,
-        now: Instant,
+        context: PickContext,
     ) -> InFlightRequest {
         self.stats().record_request_start();
-        self.group_load
-            .record_request_start(&self.id, request, bucket, follows_weights, now)
+        let mut in_flight = self.group_load.record_request_start(
+            &self.id,
+            request,
+            context.bucket,
+            context.follows_weights,
+            context.started,
+        );
+        in_flight.is_hashed = context.is_hashed;
+        in_flight
     }
 
     /// Tracks an attempt's streamed request body, so that a slow or failed upload isn't blamed on
@@ -134,7 +155,11 @@ impl<C: Connection> Endpoint<C> {
         self.group_load
             .record_response_start(&self.id, request, now);
         let latency = now.saturating_duration_since(request.started);
-        self.stats().latency().record(now, latency);
+        if request.status.outcome() == requests::Outcome::Success {
+            self.stats().latency().record(now, latency);
+        } else {
+            self.stats().latency().record_failure(now, latency);
+        }
     }
 
     /// Offers a response to the sampler that collects response features during a rollout.
@@ -186,18 +211,19 @@ impl<C: Connection> Endpoint<C> {
         let has_reached_failure_limit = stats.outliers.record(outcome_for_ejection);
 
         // `record_response_start` already recorded the latency of requests that got a response.
-        let has_failed = matches!(
-            outcome,
-            Outcome::Failure
-                | Outcome::Reset
-                | Outcome::ConnectionLost
-                | Outcome::Overloaded
-                | Outcome::Superseded
-        );
-        if has_failed && !has_response {
-            stats.latency().record_failure(now, duration);
-        } else if outcome.is_healthy_response() && !has_response {
-            stats.latency().record(now, duration);
+        if !has_response {
+            match outcome {
+                Outcome::Success => stats.latency().record(now, duration),
+                Outcome::Canceled | Outcome::Abandoned | Outcome::UploadFailed => {}
+                _ => stats.latency().record_failure(now, duration),
+            }
+        }
+
+        // An end user who picks the key also picks the endpoint, and could drive traffic off it.
+        if !request.is_hashed
+            && let Some(is_error) = is_error(request, outcome_for_ejection)
+        {
+            stats.error_rate.record(now, is_error);
         }
 
         self.group_load.metrics.record(outcome, duration);
@@ -212,5 +238,26 @@ impl<C: Connection> Endpoint<C> {
     fn late_cancel_threshold(&self) -> Duration {
         let latency = self.stats().latency().get().unwrap_or(LATENCY_DEFAULT);
         LATE_CANCEL_MIN.max(latency * LATE_CANCEL_LATENCY_FACTOR)
+    }
+}
+
+/// Returns whether a request raises its endpoint's error rate, or `None` if it has no result.
+///
+/// It doesn't matter whose fault an error is. Those that callers provoke are spread across all
+/// endpoints, so they cancel out when two are compared.
+fn is_error(request: &InFlightRequest, outcome: Outcome) -> Option<bool> {
+    match outcome {
+        Outcome::NotSent | Outcome::Abandoned => None,
+        Outcome::Canceled if request.latency.is_none() => None,
+        Outcome::Success | Outcome::Canceled => {
+            Some(request.status.outcome() == requests::Outcome::Redirect)
+        }
+        Outcome::ClientError
+        | Outcome::Failure
+        | Outcome::Reset
+        | Outcome::ConnectionLost
+        | Outcome::Overloaded
+        | Outcome::Superseded
+        | Outcome::UploadFailed => Some(true),
     }
 }

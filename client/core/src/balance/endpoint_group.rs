@@ -24,9 +24,22 @@ const TURNS_SKIPPED_MAX: usize = 8;
 /// hung endpoint.
 const PICKS_PER_RETRY: usize = 5;
 
-/// Latencies within this factor of each other are treated as equal. Otherwise, at low request
-/// rates, a small random difference would send all traffic to one endpoint.
+/// Latencies within this factor of each other only decide close calls, which keeps long-lived
+/// streams evenly spread.
 const LATENCY_TOLERANCE: f64 = 2.0;
+
+/// The largest difference in in-flight requests that counts as a close call.
+const CLOSE_CALL_REQUESTS: f64 = 3.0;
+
+/// How far an endpoint's error rate may exceed its peer's before its share is capped.
+const ERROR_TOLERANCE: f64 = 0.05;
+
+/// How steeply errors count against an endpoint. An error rate 10 points above its peer's doubles
+/// its cost, and 50 points multiplies it by 64.
+///
+/// The penalty is finite so that an overloaded peer can still lose the comparison. Otherwise, one
+/// instance shedding load would push the others over their limits.
+const ERROR_EXPONENT: i32 = 6;
 
 /// Sentinel for a hash table entry whose endpoint isn't currently in rotation.
 const NO_ENDPOINT: u16 = u16::MAX;
@@ -145,6 +158,10 @@ impl<T> EndpointGroup<T> {
         &self.name
     }
 
+    pub(crate) fn hashes_keys(&self) -> bool {
+        self.consistent_hash.is_some()
+    }
+
     /// Returns each endpoint with its role in zone-aware routing.
     pub(crate) fn localities(&self) -> impl Iterator<Item = (&T, Locality)> {
         let locality = |position| match &self.spillover {
@@ -248,28 +265,51 @@ impl<T> EndpointGroup<T> {
     }
 }
 
-/// Returns the endpoint expected to complete a new request sooner, or `first` on a tie.
+/// Returns the endpoint expected to serve a new request sooner, or `first` on a tie.
 ///
-/// The estimate combines latency with the number of in-flight requests per unit of capacity.
+/// The estimate combines in-flight requests per unit of capacity, latency and errors.
 fn less_loaded<'a, T>(
     first: &'a GroupEndpoint<T>,
     second: &'a GroupEndpoint<T>,
     now: Instant,
 ) -> &'a GroupEndpoint<T> {
-    // Add 1 for the new request, so that latency still matters when both endpoints are idle.
-    let queue = |endpoint: &GroupEndpoint<T>| {
-        f64::from(endpoint.stats.in_flight()) / endpoint.relative_capacity + 1.0
-    };
-    let latency = |endpoint: &GroupEndpoint<T>| endpoint.stats.expected_latency(now);
+    // Failing fast makes an endpoint look idle, so one with more errors never takes a request from
+    // another. Since `first` is a random pick, that caps its share at what round robin would give.
+    let errors = &second.stats.error_rate;
+    let excess_errors = errors.excess_over(&first.stats.error_rate, now);
+    if excess_errors > ERROR_TOLERANCE {
+        return first;
+    }
+    let error_factor = (1.0 + excess_errors).powi(ERROR_EXPONENT);
 
+    let latency = |endpoint: &GroupEndpoint<T>| endpoint.stats.expected_latency(now);
     let latency_ratio = match (latency(first), latency(second)) {
         (Some(first), Some(second)) => second.as_secs_f64() / first.as_secs_f64(),
         _ => 1.0,
     };
     let is_similar = (1.0 / LATENCY_TOLERANCE..=LATENCY_TOLERANCE).contains(&latency_ratio);
-    let slowdown = if is_similar { 1.0 } else { latency_ratio };
 
-    if queue(second) * slowdown < queue(first) {
+    let queue = |endpoint: &GroupEndpoint<T>| {
+        f64::from(endpoint.stats.in_flight()) / endpoint.relative_capacity
+    };
+    let (first_queue, second_queue) = (queue(first), queue(second));
+
+    // At low request rates, a small random difference would send all traffic to one endpoint.
+    let is_idle = first_queue + second_queue == 0.0;
+    if is_idle && is_similar && error_factor >= 1.0 / LATENCY_TOLERANCE {
+        return first;
+    }
+
+    // The ratio is squared because an average understates the tail of an endpoint that queues.
+    let is_close_call = !is_idle && (first_queue - second_queue).abs() <= CLOSE_CALL_REQUESTS;
+    let slowdown = if is_similar && !is_close_call {
+        1.0
+    } else {
+        latency_ratio * latency_ratio
+    };
+
+    // Add 1 for the new request, so that the factors still matter when an endpoint is idle.
+    if (second_queue + 1.0) * slowdown * error_factor < first_queue + 1.0 {
         second
     } else {
         first

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
+use crate::balance::error_rate::ErrorRate;
 use crate::balance::latency::LatencyAverage;
 use crate::balance::outlier_counters::OutlierCounters;
 
@@ -37,6 +38,7 @@ pub struct EndpointStats {
     free_streams: AtomicU32,
     in_flight: AtomicU32,
     latency: LatencyAverage,
+    pub(crate) error_rate: ErrorRate,
     pub(crate) outliers: OutlierCounters,
     is_verified: AtomicBool,
 }
@@ -76,6 +78,7 @@ impl Default for EndpointStats {
             free_streams: AtomicU32::new(u32::MAX),
             in_flight: AtomicU32::new(0),
             latency: LatencyAverage::default(),
+            error_rate: ErrorRate::default(),
             outliers: OutlierCounters::default(),
             is_verified: AtomicBool::new(true),
         }

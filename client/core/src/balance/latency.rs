@@ -35,16 +35,16 @@ impl LatencyAverage {
         // Give the new sample more weight the longer it has been since the previous one. The nth
         // sample always gets a weight of at least 1/n, as in a plain mean. Otherwise, the first
         // sample would dominate the average for several seconds.
-        let weight = (1.0 - average.decay(now)).max(1.0 / f64::from(average.samples));
+        let weight = (1.0 - decay(average.updated_at, now)).max(1.0 / f64::from(average.samples));
         average.seconds += (latency - average.seconds) * weight;
         average.updated_at = average.updated_at.max(now);
     }
 
-    /// Records a failed request's duration, but only if it exceeds the average. Otherwise, an
-    /// endpoint could attract traffic by failing fast.
+    /// Records a failed request's duration, rounded up to the average. A fast failure must not
+    /// lower the average, either directly or by letting it decay as if the endpoint were idle.
     pub(crate) fn record_failure(&self, now: Instant, duration: Duration) {
-        if self.get().is_some_and(|average| average < duration) {
-            self.record(now, duration);
+        if let Some(average) = self.get() {
+            self.record(now, duration.max(average));
         }
     }
 
@@ -60,7 +60,7 @@ impl LatencyAverage {
     pub(crate) fn get_decayed(&self, now: Instant) -> Option<Duration> {
         let average = (*self.lock())?;
         Some(Duration::from_secs_f64(
-            average.seconds * average.decay(now),
+            average.seconds * decay(average.updated_at, now),
         ))
     }
 
@@ -73,12 +73,10 @@ impl LatencyAverage {
     }
 }
 
-impl Average {
-    /// Returns the decay factor, which falls from 1 toward 0 as the average ages.
-    fn decay(&self, now: Instant) -> f64 {
-        let age = now.saturating_duration_since(self.updated_at);
-        (-age.as_secs_f64() / DECAY.as_secs_f64()).exp()
-    }
+/// Returns a moving average's decay factor, which falls from 1 toward 0 as the average ages.
+pub(crate) fn decay(updated_at: Instant, now: Instant) -> f64 {
+    let age = now.saturating_duration_since(updated_at);
+    (-age.as_secs_f64() / DECAY.as_secs_f64()).exp()
 }
 
 #[cfg(test)]
@@ -122,7 +120,8 @@ mod tests {
         latency.record(started, ms(50));
         latency.record_failure(started + DECAY, ms(1));
         assert_eq!(latency.get(), Some(ms(50)));
-        latency.record_failure(started + DECAY, ms(500));
+        assert_eq!(latency.get_decayed(started + DECAY), Some(ms(50)));
+        latency.record_failure(started + 2 * DECAY, ms(500));
         assert!(latency.get() > Some(ms(300)));
     }
 }

@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use rand::Rng;
 
-use crate::balance::endpoint::Endpoint;
+use crate::balance::endpoint::{Endpoint, PickContext};
 use crate::balance::picker::Picker;
-use crate::sticky::{Affinity, Bucket};
+use crate::sticky::Affinity;
 
 /// The largest traffic share at which a group hands its repeatedly failing requests to other
 /// groups.
@@ -31,22 +31,6 @@ pub enum GroupChoice {
     },
 }
 
-/// How an endpoint was picked.
-#[derive(Debug, Clone, Copy)]
-pub struct PickContext {
-    /// The revision of the view that was used.
-    pub revision: u64,
-    /// When the attempt started.
-    pub started: Instant,
-    /// The request's bucket, if it's sticky.
-    pub bucket: Option<Bucket>,
-    /// Whether this attempt goes to the same group as the request's first attempt.
-    ///
-    /// Canary analysis excludes a retry or hedge that switched groups. Its request already had
-    /// trouble on another release, so counting it would bias the comparison.
-    pub follows_weights: bool,
-}
-
 /// Picks an available endpoint for a request's next attempt.
 ///
 /// `choice` starts out as `None`, and `tried` lists the endpoints used by earlier attempts. If no
@@ -68,6 +52,7 @@ pub fn pick<'a, C>(
         follows_weights: tried
             .first()
             .is_none_or(|first| first.group == endpoint.group),
+        is_hashed: affinity.key.is_some() && picker.hashes_keys(),
     };
 
     if let Some(GroupChoice::Retry {

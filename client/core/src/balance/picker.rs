@@ -262,6 +262,11 @@ impl<T> Picker<T> {
         })
     }
 
+    /// Returns `true` if a request's sticky key determines its endpoint.
+    pub(crate) fn hashes_keys(&self) -> bool {
+        self.groups.first().is_some_and(EndpointGroup::hashes_keys)
+    }
+
     /// Returns the next group in round-robin order, or `None` if no group receives traffic.
     pub(crate) fn next_group(&self) -> Option<usize> {
         self.round_robin.as_ref()?.next()

@@ -107,6 +107,8 @@ pub struct InFlightRequest {
     /// Whether the request's final result comes from a retry or hedge, rather than from this
     /// attempt.
     pub is_retried: bool,
+    /// Whether consistent hashing chose the endpoint.
+    pub(crate) is_hashed: bool,
     key: Key,
     phase: Phase,
     sample: Option<Box<Sample>>,
@@ -176,6 +178,7 @@ impl GroupLoad {
             status: Status::OK,
             response_bytes: 0,
             is_retried: false,
+            is_hashed: false,
             key,
             phase,
             sample: None,

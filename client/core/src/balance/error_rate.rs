@@ -1,0 +1,128 @@
+//! Per-endpoint error rate estimation, for least-loaded balancing.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use crate::balance::latency::decay;
+
+/// The least weight that a request gets, so that a busy caller notices a change within a few dozen
+/// requests rather than after several seconds.
+const WEIGHT_MIN: f64 = 0.01;
+
+/// Lower rates are rounded down to zero.
+const RATE_MIN: f64 = 0.001;
+
+/// A moving average of the fraction of an endpoint's requests that ended in an error.
+#[derive(Debug, Default)]
+pub(crate) struct ErrorRate {
+    /// Lets picks skip the lock for a healthy endpoint.
+    has_errors: AtomicBool,
+    average: Mutex<Average>,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Average {
+    rate: f64,
+    updated_at: Option<Instant>,
+}
+
+// === impl ErrorRate ===
+
+impl ErrorRate {
+    /// Records a completed request.
+    pub(crate) fn record(&self, now: Instant, is_error: bool) {
+        let mut average = self.lock();
+        let previous = average.updated_at.unwrap_or(now);
+        average.updated_at = Some(previous.max(now));
+        if !is_error && average.rate == 0.0 {
+            return;
+        }
+
+        let weight = (1.0 - decay(previous, now)).max(WEIGHT_MIN);
+        let rate = average.rate + (f64::from(is_error) - average.rate) * weight;
+        let has_errors = rate >= RATE_MIN;
+        average.rate = if has_errors { rate } else { 0.0 };
+        self.has_errors.store(has_errors, Ordering::Relaxed);
+    }
+
+    /// Returns how much higher this rate is than `other`, from -1 to 1.
+    ///
+    /// The difference decays with the time since the worse endpoint's last request, so that one
+    /// that's being avoided is eventually tried again.
+    pub(crate) fn excess_over(&self, other: &Self, now: Instant) -> f64 {
+        let (this, other) = (self.get(), other.get());
+        if this.rate >= other.rate {
+            this.excess_over(other.rate, now)
+        } else {
+            -other.excess_over(this.rate, now)
+        }
+    }
+
+    fn get(&self) -> Average {
+        if self.has_errors.load(Ordering::Relaxed) {
+            *self.lock()
+        } else {
+            Average::default()
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Average> {
+        self.average.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+// === impl Average ===
+
+impl Average {
+    fn excess_over(self, lower: f64, now: Instant) -> f64 {
+        // When both endpoints return some errors, their rates also differ by chance. The margin for
+        // that vanishes if one has no errors, or the other has nothing else.
+        let margin = lower * (1.0 - self.rate);
+        let excess = (self.rate - lower - margin).max(0.0);
+        self.updated_at
+            .map_or(0.0, |updated_at| excess * decay(updated_at, now))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Records 1,000 requests, of which `errors` in every ten fail.
+    fn rate(errors: u32, now: Instant) -> ErrorRate {
+        let rate = ErrorRate::default();
+        for number in 0..1_000 {
+            rate.record(now, number % 10 < errors);
+        }
+        rate
+    }
+
+    #[test]
+    fn only_errors_beyond_the_peers_count() {
+        let now = Instant::now();
+        let excess = |this, other| rate(this, now).excess_over(&rate(other, now), now);
+
+        assert_eq!(excess(0, 0), 0.0);
+        assert_eq!(excess(10, 10), 0.0);
+        assert_eq!(excess(4, 3), 0.0);
+        assert!(excess(1, 0) > 0.09);
+        assert!(excess(10, 8) > 0.19);
+        assert!(excess(0, 10) < -0.99);
+    }
+
+    #[test]
+    fn avoided_endpoint_recovers_after_a_few_successes() {
+        let mut now = Instant::now();
+        let (recovered, healthy) = (rate(10, now), rate(0, now));
+
+        for _ in 0..4 {
+            now += Duration::from_secs(5);
+            assert!(recovered.excess_over(&healthy, now) < 0.4);
+            recovered.record(now, false);
+        }
+        assert!(recovered.excess_over(&healthy, now) < 0.05);
+    }
+}
