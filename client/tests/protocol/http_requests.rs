@@ -83,7 +83,7 @@ impl Catalog {
     }
 }
 
-fn serve_http1(app: Router) -> Server {
+pub fn serve_http1(app: Router) -> Server {
     Server::with_listener(&unused_address().to_string(), |listener| async move {
         while let Ok((stream, _)) = listener.accept().await {
             let service = TowerToHyperService::new(app.clone());

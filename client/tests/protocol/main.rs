@@ -16,6 +16,7 @@ mod in_flight;
 mod peer_addresses;
 mod registration;
 mod registry;
+mod rejections;
 mod reports;
 mod requests;
 mod serving;
