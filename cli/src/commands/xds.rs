@@ -36,6 +36,7 @@ Examples:
   trimtab xds bootstrap --tls /etc/catalog/tls --servers trimtab:7080
   trimtab xds bootstrap --for envoy --listen 127.0.0.1:8080 catalog > envoy.json
   trimtab xds bootstrap --for envoy --listen 0.0.0.0:80 --sticky-cookie release catalog
+  trimtab xds bootstrap --for envoy --gateway --listen 127.0.0.1:8080 catalog
   envoy --config-path envoy.json";
 
 #[derive(Debug, Args)]
@@ -52,7 +53,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct BootstrapArgs {
-    /// Services that Envoy routes to. Not needed for gRPC clients [default: all]
+    /// Services that Envoy routes to. Required for Envoy, and not needed for gRPC clients
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     /// Type of client to configure
@@ -126,6 +127,9 @@ pub(crate) async fn run(
     if args.reader == ClientKind::Grpc && args.envoy != EnvoyArgs::default() {
         let message = "Envoy options such as --listen do not apply to gRPC clients";
         return Err(CliError::new(ErrorReason::InvalidArgument, message).hint("add --for envoy"));
+    }
+    if args.reader == ClientKind::Envoy {
+        envoy::check_services(&args.services, &args.envoy)?;
     }
 
     let tls = TlsFiles::from_flags(global, args.envoy.secrets.as_deref())?;

@@ -452,4 +452,9 @@ fn bootstrap_lists_xds_addresses() {
     let wrong =
         registry.run(&[&named[..], &["--listen", "127.0.0.1:8080", "--output=json"]].concat());
     wrong.assert_error(2, "invalid_argument");
+
+    for services in [&[][..], &["--gateway"], &["--gateway", "catalog", "cart"]] {
+        let line = [&named[..], &edge[..4], services, &["--output=json"]].concat();
+        registry.run(&line).assert_error(2, "invalid_argument");
+    }
 }

@@ -151,6 +151,10 @@ pub(crate) const CONCURRENT: &[Scenario] = &[
         run: edge_hosts::gateway,
     },
     Scenario {
+        name: "gateway_strips_the_bucket_header_by_default",
+        run: edge_hosts::gateway_bucket,
+    },
+    Scenario {
         name: "traffic_fails_over_to_another_region_and_back",
         run: regions::planned,
     },

@@ -33,14 +33,14 @@ pub(super) struct EnvoyArgs {
     /// catalog.trimtab
     #[arg(long, value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
-    /// Act as a Kubernetes namespace's gateway, routing only to its services and also accepting
-    /// their Kubernetes DNS names
-    #[arg(long, value_name = "SOURCE/NAMESPACE", value_parser = parse_namespace, requires = "listen")]
-    #[arg(conflicts_with_all = ["services", "group_names", "static_listener", "sticky_header", "sticky_cookie"])]
-    gateway: Option<String>,
-    /// Additional gateway address for ingress traffic, which only serves the names given by --host
-    #[arg(long, value_name = "IP:PORT", requires = "gateway")]
-    ingress_listen: Option<SocketAddr>,
+    /// Send every request to the only SERVICE, whatever its Host header. Use this behind another
+    /// proxy or a Kubernetes Service
+    #[arg(long, requires = "listen", conflicts_with_all = ["group_names", "hosts", "static_listener"])]
+    gateway: bool,
+    /// Kubernetes namespace that the gateway runs in. It returns 503 if the service belongs to
+    /// another namespace
+    #[arg(long, value_name = "SOURCE/NAMESPACE", value_parser = parse_namespace, requires = "gateway")]
+    namespace: Option<String>,
     /// Route the host GROUP.SERVICE to that group, even if it's dark. Don't use on public listeners
     #[arg(long)]
     group_names: bool,
@@ -61,6 +61,9 @@ pub(super) struct EnvoyArgs {
     /// Trust the trimtab-bucket header from remote callers. Don't use on public listeners
     #[arg(long, conflicts_with_all = ["sticky_header", "sticky_cookie"])]
     keep_bucket_header: bool,
+    /// Log each request to Envoy's stdout
+    #[arg(long, requires = "listen")]
+    access_log: bool,
     /// Aggregate all methods in reports, so that request paths aren't sent to the registry
     #[arg(long, requires = "listen")]
     no_methods: bool,
@@ -147,7 +150,7 @@ pub(super) fn bootstrap(
     });
 
     if let Some(listen) = args.listen {
-        let part_of = if args.gateway.is_some() {
+        let part_of = if args.namespace.is_some() {
             Some(request_stats::GATEWAY)
         } else {
             part_of
@@ -176,11 +179,17 @@ pub(super) fn bootstrap(
     Ok(bootstrap)
 }
 
-/// Rejects any `--host` or `--response-timeout` for a service that this Envoy doesn't route to.
-fn check_named_services(services: &[String], args: &EnvoyArgs) -> Result<(), CliError> {
-    // An empty list means that Envoy routes to every service.
+/// Checks the number of services, and that `--host` and `--response-timeout` only refer to them.
+pub(super) fn check_services(services: &[String], args: &EnvoyArgs) -> Result<(), CliError> {
     if services.is_empty() {
-        return Ok(());
+        let message = "Envoy needs a list of services to route to";
+        return Err(CliError::new(ErrorReason::InvalidArgument, message)
+            .hint("add their names, as in `trimtab xds bootstrap --for envoy catalog cart`"));
+    }
+    if args.gateway && services.len() > 1 {
+        let message = format!("--gateway takes one service, not {}", services.len());
+        return Err(CliError::new(ErrorReason::InvalidArgument, message)
+            .hint("run a separate gateway for each service"));
     }
 
     let in_hosts = args.hosts.iter().map(|flag| &flag.service);
@@ -229,8 +238,6 @@ fn services_by_host<'a>(
 
 /// Returns the node metadata, which tells the registry how to configure this Envoy.
 fn node_metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
-    check_named_services(services, args)?;
-
     let hosts = services_by_host(services, args)?;
     let timeouts: BTreeMap<_, _> = args
         .response_timeouts
@@ -250,16 +257,17 @@ fn node_metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliErro
 
     let mut metadata = json!({
         "services": services,
-        "namespace": args.gateway,
+        "gateway": args.gateway,
+        "namespace": args.namespace,
         "listen": dynamic_listen,
-        "ingress_listen": args.ingress_listen,
+        "access_log": args.access_log,
         "exports_requests": args.listen.is_some(),
         "no_methods": args.no_methods,
         "no_bodies": args.no_bodies,
         "group_names": args.group_names,
         "hosts": hosts,
         "response_timeouts": timeouts,
-        "keep_bucket_header": args.keep_bucket_header || args.gateway.is_some(),
+        "keep_bucket_header": args.keep_bucket_header,
         "sticky_header": args.sticky_header,
         "sticky_cookie": args.sticky_cookie,
         "trusted_proxies": args.trusted_proxies,
@@ -278,6 +286,7 @@ fn listener(address: SocketAddr, args: &EnvoyArgs) -> Value {
         sticky: header.or(args.sticky_cookie.clone().map(Sticky::Cookie)),
         trusted_proxies: args.trusted_proxies.unwrap_or(0),
         exports_requests: true,
+        has_access_log: args.access_log,
         has_no_methods: args.no_methods,
         has_no_bodies: args.no_bodies,
         ..EdgeConfig::default()

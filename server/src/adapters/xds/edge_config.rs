@@ -21,14 +21,15 @@ const NAME_RULE: &str = "must be 1 to 253 characters from [A-Za-z0-9._-]";
 
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct EdgeConfig {
-    /// `services`: the services to route to, or all services if empty.
+    /// `services`: the services to route to.
     pub services: BTreeSet<ServiceName>,
-    /// `namespace`: runs Envoy as a gateway that only routes to services in this namespace.
+    /// `gateway`: whether every request goes to the only service, regardless of its host.
+    pub is_gateway: bool,
+    /// `namespace`: the Kubernetes namespace that a gateway runs in. The gateway doesn't route to a
+    /// service that belongs to another namespace.
     pub namespace: Option<SourceNamespace>,
     /// `listen`: the address of the listener to configure through LDS.
     pub listen: Option<SocketAddr>,
-    /// `ingress_listen`: the address of a gateway's second listener, which serves only `hosts`.
-    pub ingress_listen: Option<SocketAddr>,
     /// `group_names`: whether requests can target a group with the hostname `GROUP.SERVICE`.
     pub has_group_names: bool,
     /// `hosts`: maps lowercase public hostnames to services.
@@ -40,6 +41,8 @@ pub struct EdgeConfig {
     pub keeps_bucket_header: bool,
     /// `exports_requests`: whether Envoy's bootstrap config exports request statistics.
     pub exports_requests: bool,
+    /// `access_log`: whether Envoy logs each request to stdout.
+    pub has_access_log: bool,
     /// `no_methods`: disables the per-method breakdown of request statistics.
     pub has_no_methods: bool,
     /// `no_bodies`: restricts response sampling during rollouts to headers.
@@ -63,12 +66,13 @@ impl EdgeConfig {
     pub(super) fn from_metadata(fields: &BTreeMap<String, Value>) -> Result<EdgeConfig, XdsError> {
         let service = |value: &Value| ServiceName::parse_ignoring_case(text(value)?).ok();
         let rule = format!("must be a list of at most {SERVICES_MAX} service names");
-        let services = parse_field(fields, "trimtab.services", &rule, |value| {
-            parse_list(value, SERVICES_MAX)?
-                .iter()
-                .map(service)
-                .collect()
-        })?;
+        let services: Option<BTreeSet<_>> =
+            parse_field(fields, "trimtab.services", &rule, |value| {
+                parse_list(value, SERVICES_MAX)?
+                    .iter()
+                    .map(service)
+                    .collect()
+            })?;
 
         let rule = format!(
             "must map hostnames (without ports) to services, with at most {ENTRIES_MAX} entries"
@@ -90,7 +94,9 @@ impl EdgeConfig {
                 .map(Option::unwrap_or_default)
         };
         let rule = "must be IP:PORT, for example 127.0.0.1:8080";
-        let address = |path| parse_field(fields, path, rule, |value| text(value)?.parse().ok());
+        let listen: Option<SocketAddr> = parse_field(fields, "trimtab.listen", rule, |value| {
+            text(value)?.parse().ok()
+        })?;
         let proxies = parse_field(
             fields,
             "trimtab.trusted_proxies",
@@ -112,11 +118,23 @@ impl EdgeConfig {
             |value| SourceNamespace::parse(text(value)?),
         )?;
 
+        let services = services.unwrap_or_default();
+        let is_gateway = is_set("trimtab.gateway")?;
+        if is_gateway && services.len() != 1 {
+            let rule = "must list exactly one service for a gateway";
+            return Err(XdsError::metadata("trimtab.services", rule));
+        }
+        if listen.is_some() && services.is_empty() {
+            let rule = "must list the services that Envoy routes to";
+            return Err(XdsError::metadata("trimtab.services", rule));
+        }
+
         Ok(EdgeConfig {
+            services,
+            is_gateway,
             namespace,
-            services: services.unwrap_or_default(),
-            listen: address("trimtab.listen")?,
-            ingress_listen: address("trimtab.ingress_listen")?,
+            listen,
+            has_access_log: is_set("trimtab.access_log")?,
             has_group_names: is_set("trimtab.group_names")?,
             response_timeouts: timeouts.unwrap_or_default(),
             keeps_bucket_header: is_set("trimtab.keep_bucket_header")?,

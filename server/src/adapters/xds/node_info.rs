@@ -218,6 +218,8 @@ mod tests {
                 .to_string()
         };
         assert!(rejected("listen", string("8080")).contains("trimtab.listen"));
+        assert!(rejected("listen", string("127.0.0.1:8080")).contains("trimtab.services"));
+        assert!(rejected("gateway", value(Kind::BoolValue(true))).contains("exactly one service"));
         assert!(rejected("services", string("catalog")).contains("trimtab.services"));
         let services = vec![string("catalog"); SERVICES_MAX + 1];
         let services = value(Kind::ListValue(ListValue { values: services }));

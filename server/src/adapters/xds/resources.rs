@@ -15,7 +15,7 @@ use trimtab_proto::xds::v1::{Address, ApiVersion, ConfigSource, Nothing, SocketA
 pub use self::cluster_policy::ClusterPolicy;
 pub use self::clusters::cluster;
 pub use self::endpoints::{Member, Weighting, endpoints, no_endpoints};
-pub use self::listeners::{EDGE_LISTENER, edge_filter, edge_listeners, listener};
+pub use self::listeners::{EDGE_LISTENER, edge_filter, edge_listener, listener};
 pub use self::routes::{Host, edge_route, route};
 use super::names::Type;
 

@@ -70,8 +70,8 @@ pub(super) struct Session {
     /// The last value seen in [`SharedState::failing`]. Always empty for clients other than Envoy.
     failing: Arc<BTreeSet<ServiceName>>,
     failing_changes: WatchStream<Arc<BTreeSet<ServiceName>>>,
-    /// Yields when the set of services changes. `None` unless the client subscribes to all
-    /// services.
+    /// Yields when the services or their namespaces change. `None` unless the client is a
+    /// namespace's gateway.
     service_list: Option<WatchStream<u64>>,
     connection: Option<ConnectionId>,
     timer: Pin<Box<Sleep>>,
@@ -227,7 +227,7 @@ impl Session {
 
     /// Registers the client as a caller after its first request.
     ///
-    /// Also starts watching the service list once the client subscribes to all services.
+    /// Also starts watching the service list if the client is a namespace's gateway.
     fn register_caller(&mut self) {
         if let (None, Some(client)) = (self.connection, self.stream.client()) {
             // Node IDs aren't necessarily unique, so add a random suffix.
@@ -248,10 +248,10 @@ impl Session {
                 self.client.part_of(&client.part_of),
             );
             self.connection = Some(connection);
-        }
 
-        if self.service_list.is_none() && self.stream.wants_registered() {
-            self.service_list = Some(WatchStream::new(self.shared.views.service_list()));
+            if client.edge.namespace.is_some() {
+                self.service_list = Some(WatchStream::new(self.shared.views.service_list()));
+            }
         }
     }
 
@@ -318,21 +318,18 @@ impl Session {
         self.charge_quota()
     }
 
-    /// Forwards service list changes to the state machine.
+    /// Tells the state machine whether a gateway's service belongs to another namespace.
     fn poll_service_list(&mut self, context: &mut Context<'_>) -> Result<(), XdsError> {
         let service_list = self.service_list.as_mut().map(Pin::new);
         if service_list.is_some_and(|list| list.poll_next(context).is_ready()) {
             let views = &self.shared.views;
-            let namespace = self
-                .stream
-                .client()
-                .and_then(|client| client.edge.namespace.as_ref());
-            let is_served =
-                |service: &_| namespace.is_none_or(|namespace| views.allows(service, namespace));
-            let (served, excluded) = views.services().into_iter().partition(is_served);
+            let is_excluded = self.stream.client().is_some_and(|client| {
+                let mut services = client.edge.services.iter();
+                let namespace = client.edge.namespace.as_ref();
+                namespace.is_some_and(|from| services.any(|service| views.excludes(service, from)))
+            });
 
-            self.stream.exclude(&excluded);
-            self.stream.set_registered(served)?;
+            self.stream.set_excluded(is_excluded)?;
             self.charge_quota()?;
             self.run_actions();
             // A poll that returns `Ready` doesn't register the waker, so schedule another poll to

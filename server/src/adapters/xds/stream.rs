@@ -22,7 +22,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::warn;
 use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse};
 use trimtab_registry::name::ServiceName;
 
@@ -71,10 +70,8 @@ pub struct Stream {
     client: Option<ClientInfo>,
     subscriptions: [TypeSubscription; Type::ALL.len()],
     services: BTreeMap<ServiceName, ServiceState>,
-    /// The services to include in the edge route if the client doesn't specify any.
-    registered: BTreeSet<ServiceName>,
-    /// Whether the warning about `registered` reaching its limit has been logged.
-    has_warned_of_limit: bool,
+    /// Whether the client is a gateway whose service belongs to another namespace.
+    is_excluded: bool,
     actions: Vec<Action>,
     /// Whether any service has changed since the last [`Stream::advance`]. Advancing visits every
     /// service, so it's deferred to batch updates.
@@ -141,55 +138,22 @@ impl Stream {
         Ok(())
     }
 
-    /// Returns whether the client subscribes to every registered service.
-    pub fn wants_registered(&self) -> bool {
-        let names_no_services = |client: &ClientInfo| client.edge.services.is_empty();
-        self.client.as_ref().is_some_and(names_no_services) && self.wants_edge()
-    }
-
-    /// Removes the routes to `services`, which are outside the gateway's namespace.
+    /// Sets whether a gateway's service belongs to another namespace. If so, the gateway gets no
+    /// route to the service and doesn't count as its caller.
     ///
-    /// Must be followed by a call to [`Stream::set_registered`].
-    pub fn exclude(&mut self, services: &BTreeSet<ServiceName>) {
-        if !self.registered.is_disjoint(services) {
-            self.registered
-                .retain(|service| !services.contains(service));
-            self.subscriptions[Type::Route as usize].is_due = true;
-        }
-    }
-
-    /// Sets the registered services.
-    pub fn set_registered(&mut self, services: BTreeSet<ServiceName>) -> Result<(), XdsError> {
-        // Keep recently removed services until their clusters are no longer in use.
-        self.registered.retain(|service| {
-            self.services
-                .get(service)
-                .is_some_and(|state| state.snapshot.is_some())
-        });
-
-        // Skip services beyond the limit instead of failing the stream, which would leave the
-        // client stuck on its last routes indefinitely.
-        let remaining = SERVICES_MAX.saturating_sub(self.registered.len());
-        let new_services: Vec<ServiceName> =
-            services.difference(&self.registered).cloned().collect();
-        if new_services.len() > remaining && self.wants_edge() && !self.has_warned_of_limit {
-            self.has_warned_of_limit = true;
-
-            let services = services.len();
-            let client = self.client.as_ref().map(|client| &client.name);
-            warn!(
-                services,
-                ?client,
-                "too many services for one Envoy; routing to only 1,024 of them. List the \
-                 required services in trimtab.services in its node metadata"
-            );
+    /// # Errors
+    ///
+    /// Fails if the client subscribes to too many services.
+    pub fn set_excluded(&mut self, is_excluded: bool) -> Result<(), XdsError> {
+        if self.is_excluded == is_excluded {
+            return Ok(());
         }
 
-        self.registered
-            .extend(new_services.into_iter().take(remaining));
-        self.update_services()?;
-        self.advance();
-        Ok(())
+        self.is_excluded = is_excluded;
+        for kind in [Type::Cluster, Type::Route] {
+            self.subscriptions[kind as usize].is_due = true;
+        }
+        self.update_services()
     }
 
     /// Updates a service. `snapshot` is `None` if the service is not registered.
@@ -299,16 +263,17 @@ impl Stream {
     }
 
     /// Returns the services in the edge route.
-    fn edge_services(&self) -> &BTreeSet<ServiceName> {
-        match &self.client {
-            Some(client) if !client.edge.services.is_empty() => &client.edge.services,
-            _ => &self.registered,
-        }
+    fn edge_services(&self) -> impl Iterator<Item = &ServiceName> {
+        self.client.iter().flat_map(|client| &client.edge.services)
     }
 
     /// Returns the services that the client subscribes to.
     fn requested_services(&self) -> BTreeMap<ServiceName, Usage> {
         let mut requested: BTreeMap<ServiceName, Usage> = BTreeMap::new();
+        if self.is_excluded {
+            return requested;
+        }
+
         for kind in [Type::Cluster, Type::Endpoints] {
             let services = self.subscription(kind).services.iter();
             requested.extend(services.map(|service| (service.clone(), Usage::Observer)));
@@ -324,11 +289,7 @@ impl Stream {
             } else {
                 Usage::Observer
             };
-            requested.extend(
-                self.edge_services()
-                    .iter()
-                    .map(|service| (service.clone(), usage)),
-            );
+            requested.extend(self.edge_services().map(|service| (service.clone(), usage)));
         }
 
         for kind in [Type::Listener, Type::Route] {
@@ -346,8 +307,7 @@ impl Stream {
             return Err(XdsError::TooMany {
                 what: "services",
                 max: SERVICES_MAX,
-                hint: "for Envoy, list the required services in trimtab.services in the node \
-                     metadata",
+                hint: "split the services across multiple clients",
             });
         }
 
@@ -432,7 +392,7 @@ impl Stream {
     fn services_for_route(&self, name: &str) -> Vec<ServiceName> {
         match names::service(name) {
             Some(service) if self.services.contains_key(&service) => vec![service],
-            _ => self.edge_services().iter().cloned().collect(),
+            _ => self.edge_services().cloned().collect(),
         }
     }
 
@@ -522,7 +482,6 @@ impl Stream {
 
         let is_waiting = self
             .edge_services()
-            .iter()
             .filter_map(|service| self.services.get(service))
             .any(|state| state.snapshot.is_some() && state.sendable.is_none());
         is_waiting.then(|| requested_at + CLUSTER_ACK_TIMEOUT)

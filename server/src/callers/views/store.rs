@@ -194,12 +194,6 @@ impl Views {
         latest.present()?.group_view(&group)
     }
 
-    pub fn services(&self) -> BTreeSet<ServiceName> {
-        let exists = |watched: &WatchedService| watched.latest().is_service();
-        let existing = self.services.iter().filter(|entry| exists(entry));
-        existing.map(|entry| entry.key().clone()).collect()
-    }
-
     /// Returns a receiver that's notified when a service is added or removed, or its allowed
     /// namespaces change.
     pub fn service_list(&self) -> watch::Receiver<u64> {
@@ -269,11 +263,18 @@ impl Views {
         }
     }
 
-    /// Returns whether `namespace` may register instances of `service`.
-    pub fn allows(&self, service: &ServiceName, namespace: &SourceNamespace) -> bool {
-        self.namespaces
+    /// Returns whether `service` exists and `namespace` may not register instances of it.
+    pub fn excludes(&self, service: &ServiceName, namespace: &SourceNamespace) -> bool {
+        // Check this first, because a new service's namespaces are published before its view.
+        let exists = self
+            .services
             .get(service)
-            .is_some_and(|allowed| allowed.contains(namespace))
+            .is_some_and(|watched| watched.latest().is_service());
+        let is_allowed = self
+            .namespaces
+            .get(service)
+            .is_some_and(|allowed| allowed.contains(namespace));
+        exists && !is_allowed
     }
 
     /// Publishes every service's allowed namespaces. These can change without any view changing, so

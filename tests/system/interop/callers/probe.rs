@@ -129,7 +129,8 @@ impl Probe {
                 start(compiled_probe(kind, test_env, &name, setup), None)
             }
             Kind::Envoy => {
-                let flags = [&flags, setup.envoy_flags].concat();
+                let service = setup.target.rsplit('.').next().expect("a name");
+                let flags = [&flags[..], setup.envoy_flags, &[service]].concat();
                 let edge = edge.insert(Edge::start_with(test_env, &name, &flags));
                 python.args([PYTHON, edge.address(), setup.target]);
                 start(python, None)

@@ -1,9 +1,7 @@
 //! Tests how Envoy routes requests by their Host header.
 
-use std::net::TcpStream;
 use std::path::Path;
 
-use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 
 use crate::callers::{Edge, plain};
@@ -44,6 +42,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
 pub(crate) fn gateway(installs: &Installs, directory: &Path) {
     let mut fixture = Fixture::single(directory);
     fixture.add("v1", "a");
+    fixture.add("v2", "b");
     let test_env = fixture.test_env(installs);
     let decide = |verb, namespace| {
         test_env
@@ -51,51 +50,31 @@ pub(crate) fn gateway(installs: &Installs, directory: &Path) {
             .stdout(&["source", verb, "catalog", namespace])
     };
     decide("allow", "west/catalog");
-    let ingress = unused_address().to_string();
     let flags = [
-        "--gateway=east/catalog",
-        "--host=catalog=www.example.com",
-        "--ingress-listen",
-        &ingress,
+        "catalog",
+        "--gateway",
+        "--access-log",
+        "--namespace=east/catalog",
     ];
     let gateway = Edge::start_with(&test_env, "gateway", &flags);
     let get = |host| plain::get(gateway.address(), host, &[]).outcome();
     let wait_for =
         |outcome: &str| wait_until(outcome, || (get("catalog") == outcome).then_some(()));
-    assert_eq!([get("catalog"), get("www.example.com")], ["404"; 2]);
+    assert_eq!(
+        [get("catalog"), get("ready.trimtab.invalid")],
+        ["503", "200"]
+    );
 
     decide("allow", "east/catalog");
     wait_for("v1");
     for host in [
-        "catalog.catalog",
-        "catalog.catalog.svc:80",
-        "catalog.catalog.svc.cluster.local.",
+        "cart",
+        "cart.trimtab",
+        "v2.catalog",
+        "127.0.0.1:80",
         "www.example.com",
     ] {
         assert_eq!(get(host), "v1", "{host}");
-    }
-    for host in ["v1.catalog", "catalog.other.svc", "127.0.0.1"] {
-        assert_eq!(get(host), "404", "{host}");
-    }
-
-    wait_until("the port for an ingress", || {
-        TcpStream::connect(&ingress).ok()
-    });
-    for (host, outcome) in [
-        ("www.example.com", "v1"),
-        ("catalog", "404"),
-        ("catalog.catalog.svc", "404"),
-    ] {
-        for headers in [
-            &[][..],
-            &["trimtab-ingress:", "connection: trimtab-ingress"],
-        ] {
-            assert_eq!(
-                plain::get(&ingress, host, headers).outcome(),
-                outcome,
-                "{host}"
-            );
-        }
     }
 
     // The gateway identifies a caller's release by its source IP address.
@@ -114,5 +93,24 @@ pub(crate) fn gateway(installs: &Installs, directory: &Path) {
     });
 
     decide("deny", "east/catalog");
-    wait_for("404");
+    wait_for("503");
+    decide("allow", "east/catalog");
+    wait_for("v1");
+}
+
+/// Even on loopback, a gateway's requests may come from external clients.
+pub(crate) fn gateway_bucket(installs: &Installs, directory: &Path) {
+    let mut fixture = Fixture::single(directory);
+    fixture.add("v1", "a");
+    fixture.add("v2", "b");
+    fixture.admin.weights(&[("v1", 90), ("v2", 10)]);
+
+    let test_env = fixture.test_env(installs);
+    let flags = ["catalog", "--gateway", "--keep-bucket-header"];
+    let strips = Edge::start_with(&test_env, "strips", &flags[..2]);
+    let keeps = Edge::start_with(&test_env, "keeps", &flags);
+    let obeys = |edge: &Edge| {
+        (0..20).all(|_| plain::get(edge.address(), "any", &["trimtab-bucket: 0"]).outcome() == "v2")
+    };
+    assert_eq!([&strips, &keeps].map(obeys), [false, true]);
 }

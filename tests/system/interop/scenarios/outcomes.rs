@@ -95,7 +95,12 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         .stdout(&["shift", "by-envoy", "v1=99%", "v3=1%"]);
     let drain = ["instance", "drain", "by-envoy", v3.id()];
     fixture.registry.stdout(&drain);
-    let flags = ["--static-listener", "--keep-bucket-header"];
+    let flags = [
+        "by-envoy",
+        "idle",
+        "--static-listener",
+        "--keep-bucket-header",
+    ];
     let edge = Edge::start_with(&fixture.test_env(installs), "edge", &flags);
     for subject in &mut subjects[1..] {
         subject.caller = Caller::new(&client, Some(&edge));

@@ -62,7 +62,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         Edge::start_with(
             &fixture.test_env(installs),
             name,
-            &Vec::from_iter(flags.split(' ')),
+            &Vec::from_iter(flags.split(' ').chain([SERVICE, "cart"])),
         )
     };
 

@@ -45,8 +45,9 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
 
 /// Checks stickiness through Envoy as v2 goes from 20% to 60% and is then rolled back.
 fn at_edge(fixture: &Fixture, test_env: &TestEnv<'_>) {
-    let by_cookie = Edge::start_with(test_env, "cookie", &["--sticky-cookie", "release"]);
-    let by_header = Edge::with_own_listener(test_env, "header", &["--sticky-header", "x-user"]);
+    let by_cookie = Edge::start_with(test_env, "cookie", &[SERVICE, "--sticky-cookie", "release"]);
+    let by_header =
+        Edge::with_own_listener(test_env, "header", &[SERVICE, "--sticky-header", "x-user"]);
     let mut users = Vec::new();
     let mut first = Vec::new();
     for number in 0..USERS {

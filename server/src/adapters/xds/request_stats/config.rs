@@ -249,7 +249,7 @@ fn wait_counter(name: &str, wait: &str) -> Value {
     json!({ "counters": [stat(name, &key, None)] })
 }
 
-fn ended_filter() -> Value {
+pub(in crate::adapters::xds) fn ended_filter() -> Value {
     json!({ "log_type_filter": { "types": ["DownstreamEnd"] } })
 }
 

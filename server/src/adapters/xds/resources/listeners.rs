@@ -1,7 +1,5 @@
 //! Builds listeners (LDS).
 
-use std::net::SocketAddr;
-
 use prost::Message;
 use prost_types::value::Kind;
 use prost_types::{ListValue, Struct};
@@ -10,7 +8,7 @@ use trimtab_proto::xds::v1::{
     ApiListener, Filter, FilterChain, HttpConnectionManager, Listener, Rds, TypedStruct,
 };
 
-use super::{Resource, address, ads_config_source, http_options, matchers, sticky};
+use super::{Resource, address, ads_config_source, http_options, sticky};
 use crate::adapters::xds::edge_config::EdgeConfig;
 use crate::adapters::xds::names::{EDGE_ROUTE, Type};
 use crate::adapters::xds::request_stats::config::{self as request_stats, extension};
@@ -19,11 +17,8 @@ const ROUTER: &str = "type.googleapis.com/envoy.extensions.filters.http.router.v
 const CONNECTION_MANAGER: &str = "type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager";
 const TYPED_STRUCT: &str = "type.googleapis.com/xds.type.v3.TypedStruct";
 
-/// The name of an edge Envoy's main listener.
+/// The name of an edge Envoy's listener.
 pub const EDGE_LISTENER: &str = "trimtab-edge";
-
-/// The name of a gateway's listener for ingress traffic.
-const INGRESS_LISTENER: &str = "trimtab-ingress";
 
 /// Builds the API listener that a gRPC client requests for `xds:///NAME`.
 pub fn listener(name: &str, route: &str) -> Resource {
@@ -40,26 +35,12 @@ pub fn listener(name: &str, route: &str) -> Resource {
     )
 }
 
-/// Returns the name and resource of each listener configured for an Envoy. All of them use the edge
-/// route.
-pub fn edge_listeners(edge: &EdgeConfig) -> impl Iterator<Item = (&'static str, Resource)> {
-    let main = edge.listen.map(|listen| {
-        (
-            EDGE_LISTENER,
-            socket_listener(EDGE_LISTENER, listen, &edge_manager(edge)),
-        )
-    });
-    let ingress = edge.ingress_listen.map(|listen| {
-        let listener = socket_listener(INGRESS_LISTENER, listen, &ingress_manager(edge));
-        (INGRESS_LISTENER, listener)
-    });
-    main.into_iter().chain(ingress)
-}
-
-fn socket_listener(name: &str, listen: SocketAddr, manager: &Value) -> Resource {
+/// Builds an Envoy's listener, unless its bootstrap defines its own.
+pub fn edge_listener(edge: &EdgeConfig) -> Option<Resource> {
+    let listen = edge.listen?;
     let manager = TypedStruct {
         type_url: CONNECTION_MANAGER.to_owned(),
-        value: Some(to_struct(manager)),
+        value: Some(to_struct(&edge_manager(edge))),
     };
     let filter = Filter {
         name: "http".to_owned(),
@@ -69,33 +50,15 @@ fn socket_listener(name: &str, listen: SocketAddr, manager: &Value) -> Resource 
         }),
     };
 
-    Resource::new(
-        Type::Listener,
-        &Listener {
-            name: name.to_owned(),
-            address: Some(address(listen)),
-            filter_chains: vec![FilterChain {
-                filters: vec![filter],
-            }],
-            api_listener: None,
-        },
-    )
-}
-
-/// Builds the connection manager for the ingress port. It adds a marker header to each request
-/// before routing, so that internal virtual hosts can reject ingress traffic.
-fn ingress_manager(edge: &EdgeConfig) -> Value {
-    let mut manager = edge_manager(edge);
-    let marker = json!({ "append": {
-        "header": { "key": matchers::INGRESS_HEADER, "value": "true" },
-        "append_action": "OVERWRITE_IF_EXISTS_OR_ADD",
-    } });
-    manager["early_header_mutation_extensions"] = json!([extension(
-        "envoy.http.early_header_mutation.header_mutation",
-        "http.early_header_mutation.header_mutation.v3.HeaderMutation",
-        json!({ "mutations": [marker] }),
-    )]);
-    manager
+    let listener = Listener {
+        name: EDGE_LISTENER.to_owned(),
+        address: Some(address(listen)),
+        filter_chains: vec![FilterChain {
+            filters: vec![filter],
+        }],
+        api_listener: None,
+    };
+    Some(Resource::new(Type::Listener, &listener))
 }
 
 /// Returns the network filter used by [`EDGE_LISTENER`], for embedding in a static bootstrap
@@ -116,7 +79,9 @@ fn edge_manager(edge: &EdgeConfig) -> Value {
 
     if edge.exports_requests {
         filters.push(request_stats::filter(edge));
-        manager["access_log"] = json!(request_stats::loggers(edge));
+        let mut loggers = request_stats::loggers(edge);
+        loggers.extend(edge.has_access_log.then(stdout_logger));
+        manager["access_log"] = json!(loggers);
         manager["access_log_options"] = json!({ "access_log_flush_interval": "1s" });
     }
     filters.push(extension(
@@ -140,6 +105,15 @@ fn edge_manager(edge: &EdgeConfig) -> Value {
         "config_source": { "resource_api_version": "V3", "ads": {} },
     });
     manager
+}
+
+/// Builds an access logger that prints each request in Envoy's default format.
+fn stdout_logger() -> Value {
+    let kind = "access_loggers.stream.v3.StdoutAccessLog";
+    let mut logger = extension("stdout", kind, json!({}));
+    // In-flight requests are flushed to the loggers every second, so only log them when they end.
+    logger["filter"] = request_stats::ended_filter();
+    logger
 }
 
 fn connection_manager(route: &str) -> prost_types::Any {

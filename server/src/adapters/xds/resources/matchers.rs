@@ -9,9 +9,6 @@ use trimtab_registry::rule::{Condition, ValueMatch};
 
 pub(super) const BUCKET_HEADER: &str = "trimtab-bucket";
 
-/// The header that a gateway adds to every request on its ingress port.
-pub(super) const INGRESS_HEADER: &str = "trimtab-ingress";
-
 /// Maximum RE2 program size, enough for the longest cookie rule. Envoy's default of 100 would cause
 /// it to reject the route.
 const PROGRAM_SIZE_MAX: u32 = 4_096;

@@ -57,9 +57,9 @@ pub fn route(host: Host<'_>, edge: Option<&EdgeConfig>) -> Resource {
 
 /// Builds the combined route for all of an edge Envoy's services.
 pub fn edge_route(hosts: &[Host<'_>], edge: &EdgeConfig) -> Resource {
-    let virtual_hosts = match (hosts, &edge.namespace) {
-        (_, Some(from)) => gateway::virtual_hosts(hosts, &from.namespace, edge),
-        ([host], None) if edge.services.len() == 1 => single_service_hosts(*host, edge),
+    let virtual_hosts = match hosts {
+        _ if edge.is_gateway => gateway::virtual_hosts(hosts.first().copied(), edge),
+        [host] if edge.services.len() == 1 => single_service_hosts(*host, edge),
         _ => {
             let services = hosts.iter().map(|host| public_host(*host, edge));
             let groups = hosts.iter().flat_map(|host| group_hosts(*host, edge));
@@ -208,6 +208,7 @@ fn envoy_route_config(
     };
 
     let is_local = name == EDGE_ROUTE
+        && !edge.is_gateway
         && edge.trusted_proxies == 0
         && edge
             .listen

@@ -6,7 +6,7 @@ use trimtab_registry::name::ServiceName;
 
 use super::Stream;
 use crate::adapters::xds::names::{self, EDGE_ROUTE, RoutedBy, Type};
-use crate::adapters::xds::resources::{self, Host, Resource};
+use crate::adapters::xds::resources::{self, EDGE_LISTENER, Host, Resource};
 use crate::adapters::xds::subscription::{Content, SentVersion};
 
 impl Stream {
@@ -136,12 +136,9 @@ impl Stream {
 
         if subscription.is_wildcard
             && let Some(client) = &self.client
+            && let Some(listener) = resources::edge_listener(&client.edge)
         {
-            let listeners = resources::edge_listeners(&client.edge);
-            contents.extend(
-                listeners
-                    .map(|(name, listener)| (name.to_owned(), content_without_revision(listener))),
-            );
+            contents.insert(EDGE_LISTENER.to_owned(), content_without_revision(listener));
         }
         contents
     }
@@ -181,7 +178,6 @@ impl Stream {
         };
         let hosts: Vec<Host<'_>> = self
             .edge_services()
-            .iter()
             .filter_map(|service| self.host(service))
             .collect();
         content_without_revision(resources::edge_route(&hosts, &client.edge))

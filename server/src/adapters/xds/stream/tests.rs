@@ -1,7 +1,6 @@
 //! Tests the stream state machine against simulated Envoy and gRPC clients, and against invalid
 //! requests.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use trimtab_registry::name::Address;
 use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 
 use self::caller::{Caller, ClientKind};
-use super::Stream;
+use super::{Action, Stream};
 use crate::adapters::xds::names::Type;
 use crate::adapters::xds::resources;
 use crate::adapters::xds::service_state::{DRAIN_TIME, OUTAGE_DELAY};
@@ -44,8 +43,6 @@ fn snapshot(catalog: &Catalog) -> ServiceSnapshot {
 
 /// Publishes the catalog's current view to the stream.
 fn publish(caller: &mut Caller, now: Duration, catalog: &Catalog) {
-    let services = BTreeSet::from([Catalog::name()]);
-    caller.stream.set_registered(services).expect("few");
     let latest = Arc::new(snapshot(catalog));
     caller
         .stream
@@ -84,6 +81,24 @@ fn cluster_change_requires_cluster_and_endpoint_acks() {
         assert_eq!(caller.acked_revision, catalog.view().revision.0);
         assert!(caller.can_call());
     }
+}
+
+#[test]
+fn excluded_gateway_has_no_route_until_it_is_allowed_again() {
+    let catalog = Catalog::with(&[("v1", 2)]);
+    let mut caller = synced_client(ClientKind::Envoy, &catalog);
+
+    caller.stream.set_excluded(true).expect("one service");
+    let unwatch = Action::Unwatch(Catalog::name());
+    assert_eq!(caller.stream.take_actions(), [unwatch]);
+    caller.settle(START);
+    assert!(caller.route.is_empty() && caller.clusters.is_empty());
+
+    caller.stream.set_excluded(false).expect("one service");
+    publish(&mut caller, START, &catalog);
+    caller.settle(START);
+    assert_eq!(weights(&caller), [("catalog/v1", 10_000)]);
+    assert!(caller.can_call());
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use prost::Message;
 use prost_types::value::Kind;
-use prost_types::{Struct, Value};
+use prost_types::{ListValue, Struct, Value};
 use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse, Node, Status};
 use trimtab_proto::xds::v1::{
     Cluster, ClusterLoadAssignment, HttpConnectionManager, Listener, RouteConfiguration,
@@ -318,8 +318,15 @@ impl Caller {
 fn node(client_kind: ClientKind) -> Node {
     let value = |kind| Value { kind: Some(kind) };
     let listen = value(Kind::StringValue("127.0.0.1:8080".to_owned()));
+    let services = value(Kind::ListValue(ListValue {
+        values: vec![value(Kind::StringValue("catalog".to_owned()))],
+    }));
     let edge = Struct {
-        fields: [("listen".to_owned(), listen)].into(),
+        fields: [
+            ("listen".to_owned(), listen),
+            ("services".to_owned(), services),
+        ]
+        .into(),
     };
     let user_agent = if client_kind == ClientKind::Go {
         "gRPC Go"
