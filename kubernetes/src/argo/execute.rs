@@ -56,11 +56,7 @@ impl Controller {
                 self.update_rollout(releases, *id, RolloutAction::Pause, "spec.paused is set")
                     .await
             }
-            Action::RollBack(id) => {
-                let reason = "aborted or replaced in Argo";
-                self.update_rollout(releases, *id, RolloutAction::Abort, reason)
-                    .await
-            }
+            Action::RollBack(id) => self.roll_back(releases, state, *id).await,
             Action::SwitchToStable => self.switch_to_stable(releases, state).await,
             Action::TearDownStable => self.tear_down_stable(releases, state).await,
             // Argo records its stable release in `stableRS`. Argo's own CLI never patches that
@@ -136,6 +132,28 @@ impl Controller {
             ..change_options(reason)
         };
         self.admin.update_rollout(&update, &options).await.map(drop)
+    }
+
+    /// Aborts rollout `id`, or switches to the stable release if the registry rejects that.
+    ///
+    /// Argo is about to delete the canary's Pods, so there's no time to retry.
+    async fn roll_back(
+        &self,
+        releases: &Releases,
+        state: &ServiceState,
+        id: u64,
+    ) -> Result<(), Error> {
+        let reason = "aborted or replaced in Argo";
+        let result = self
+            .update_rollout(releases, id, RolloutAction::Abort, reason)
+            .await;
+        match result {
+            Err(error @ (Error::Rejected(_) | Error::NotReady(_) | Error::NotFound(_))) => {
+                tracing::warn!(service = %releases.service, %error, "rollback rejected; switching");
+                self.switch_to_stable(releases, state).await
+            }
+            result => result,
+        }
     }
 
     /// Switches all traffic to the stable release, unless the route has changed since `state` was

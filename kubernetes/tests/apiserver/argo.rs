@@ -97,6 +97,22 @@ pub(crate) async fn each_argo_pause_starts_one_rollout(plane: &ControlPlane) {
             .len(),
         3
     );
+
+    // Let the revert ship and replace the Pods. Then go back again, as `promote --full` does.
+    update(RolloutAction::Resume).await.expect("resumed");
+    wait_for_status("the resume", |status| status["pauseConditions"].is_null()).await;
+    make_stable(plane, "old");
+    fixture.pods.delete("new-1", 0).await;
+    fixture
+        .wait_for_instances("catalog", &["old-1 Ready"])
+        .await;
+    run(&fixture.pods, "new-3").await;
+    fixture.pods.wait_for_gate("new-3").await;
+    make_stable(plane, "new");
+    fixture
+        .pods
+        .wait_for_event("new now receives 100% of traffic because it is Argo's stable release")
+        .await;
 }
 
 /// Creates a ready Pod owned by the Rollout. `name` has the form `HASH-NUMBER`.
@@ -150,5 +166,12 @@ fn pause(plane: &ControlPlane, namespace: &str, [stable, new]: [&str; 2], second
     } });
     plane.kubectl(&format!(
         "patch rollout catalog -n {namespace} --subresource status --type merge -p {patch}"
+    ));
+}
+
+fn make_stable(plane: &ControlPlane, hash: &str) {
+    let patch = json!({ "status": { "stableRS": hash, "currentPodHash": hash } });
+    plane.kubectl(&format!(
+        "patch rollout catalog -n argo --subresource status --type merge -p {patch}"
     ));
 }

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use trimtab_proto::internal::v1::{RolloutCheckpoint, ServiceCheckpoint};
 use trimtab_proto::v1::{self, RolloutTarget};
-use trimtab_registry::name::ServiceName;
+use trimtab_registry::group::GroupState;
+use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rollout::{Canary, Cause, Rollout, State};
+use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 use trimtab_rollout::{
     Step, cause_to_wire, interval, is_for_current_step, short_interval_warning, stored_checkpoint,
@@ -159,9 +161,19 @@ fn describe_target(registry: &Registry, canary: &Canary) -> RolloutTarget {
         canary: canary.group.to_string(),
         controls: canary.controls.iter().map(ToString::to_string).collect(),
         basis_points: registry.canary_weight(canary),
-        can_roll_back: service.is_some_and(|service| service.check_control(canary).is_ok()),
+        can_roll_back: service.is_some_and(|service| can_roll_back(service, canary)),
         analysis: None,
     }
+}
+
+/// Returns whether the controls could take all traffic. Ready instances aren't enough, because a
+/// control that was torn down and then restarted is no longer a rollback target.
+fn can_roll_back(service: &Service, canary: &Canary) -> bool {
+    let is_available = |control: &GroupName| {
+        let state = service.group_state(control);
+        matches!(state, Some(GroupState::Active | GroupState::Standby))
+    };
+    canary.controls.iter().any(is_available) && service.check_control(canary).is_ok()
 }
 
 fn few_instances_warning(registry: &Registry, canary: &Canary) -> Option<String> {
