@@ -1,5 +1,7 @@
 //! Executes actions against the registry or the API server.
 
+use std::time::Duration;
+
 use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
@@ -14,6 +16,9 @@ use crate::argo::action::Action;
 use crate::argo::object::ArgoRollout;
 use crate::argo::releases::Releases;
 use crate::argo::service_state::ServiceState;
+
+/// How long the old release must go without a new request before it's torn down.
+const IDLE_FOR: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ActionOutcome {
@@ -190,8 +195,9 @@ impl Controller {
         let teardown = Teardown {
             service: releases.service.clone(),
             target: TeardownTarget::Group(releases.stable.group.clone()),
-            idle_for: None,
-            end_streams_after: None,
+            idle_for: Some(IDLE_FOR),
+            // Any nonzero value leaves open streams to the Pods' grace period.
+            end_streams_after: Some(Duration::from_secs(1)),
             ignore_alarms: false,
             expected_route_revision: Some(state.status.route_revision),
         };

@@ -17,15 +17,17 @@ use trimtab_load::scrape::error::ScrapeError;
 use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_proto::v1::{ChangeOptions, DescribeRequest, Severity, TeardownRequest};
 use trimtab_registry::command::{Command, MoveRollout};
-use trimtab_registry::name::ServiceName;
+use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Move;
 use trimtab_registry::state::Registry;
 use trimtab_rollout::{Controller, Decision, QueryTarget, ScrapeTarget, TICK};
 
+use crate::convert;
 use crate::operations::Operations;
 use crate::operations::changes::log_commit;
 use crate::operations::principal::Principal;
+use crate::operations::teardown_guard::IDLE_FOR_DEFAULT;
 use crate::tasks::{propagate_panic, ticks};
 use crate::wall_clock;
 
@@ -111,11 +113,7 @@ fn spawn_decision(operations: Arc<Operations>, decision: Decision, tasks: &mut J
             let _entered = debug_span!("rollout", id = id.0, %service, %group).entered();
             debug!(rollout = id.0, %service, %group, "control teardown is due");
 
-            let request = TeardownRequest {
-                service: service.to_string(),
-                group: group.to_string(),
-                ..TeardownRequest::default()
-            };
+            let request = teardown_request(&operations.cluster.raft.registry(), &service, &group);
             tasks.spawn(tear_down(operations, id, request).in_current_span());
         }
     }
@@ -283,6 +281,31 @@ async fn propose(operations: Arc<Operations>, command: MoveRollout) {
         Ok(_) if to == Move::Stay => {}
         Ok(_) => info!(rollout, ?to, reason, "rollout transition committed"),
         Err(error) => debug!(rollout, ?to, %error, "failed to commit rollout transition"),
+    }
+}
+
+/// Builds the request for an automatic teardown.
+///
+/// An open stream normally blocks a teardown. If the group only has Pods, it doesn't, because the
+/// registry doesn't stop them and Kubernetes gives their streams a grace period.
+fn teardown_request(
+    registry: &Registry,
+    service: &ServiceName,
+    group: &GroupName,
+) -> TeardownRequest {
+    let has_only_pods = registry.service(service).is_some_and(|service| {
+        service
+            .instances()
+            .filter(|instance| instance.group() == group)
+            .all(|instance| instance.origin().is_some())
+    });
+    TeardownRequest {
+        service: service.to_string(),
+        group: group.to_string(),
+        // `end_streams_after` would otherwise turn off the idle check.
+        idle_for: Some(convert::duration(IDLE_FOR_DEFAULT)),
+        end_streams_after: has_only_pods.then(|| convert::duration(Duration::from_secs(1))),
+        ..TeardownRequest::default()
     }
 }
 
