@@ -54,6 +54,14 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
                 steps.len()
             ),
         ),
+        RolloutState::Paused if argo.is_paused_by_user => Event::normal(
+            "Paused",
+            format!(
+                "{canary} is paused at {share} until you set spec.paused to false. Don't use \
+                 Argo's promote for that, because it skips canary analysis. {}",
+                commands("resume")
+            ),
+        ),
         RolloutState::Paused => Event::normal(
             "Paused",
             format!(
@@ -105,10 +113,16 @@ pub(super) fn steps_back(service: &ServiceState) -> Vec<Event> {
         return Vec::new();
     };
 
-    let events = service.history.iter().rev().filter_map(|change| {
+    let changes = service.history.iter().rev().filter_map(|change| {
         let before = change.before.as_ref()?.weight(canary);
         let after = change.after.as_ref()?.weight(canary);
-        if change.revision <= rollout.id || !(1..before).contains(&after) {
+        (change.revision > rollout.id).then_some((change, before, after))
+    });
+
+    // The first step can also lower the canary's share, but a step back always follows a step up.
+    let since_step_up = changes.skip_while(|(_, before, after)| after <= before);
+    let events = since_step_up.filter_map(|(change, before, after)| {
+        if !(1..before).contains(&after) {
             return None;
         }
 
@@ -215,6 +229,19 @@ pub(super) fn analysis_stopped(argo: &Releases) -> Event {
     let message = format!(
         "Canary analysis is not running because the weights were set manually. To resume it: \
          trimtab rollout start {name} {new}. To roll back: trimtab rollback {name} {new}"
+    );
+    Event::warning("ActionRequired", message)
+}
+
+pub(super) fn unproven(argo: &Releases) -> Event {
+    let name = &argo.service;
+    let stable = &argo.stable.group;
+    let new = &argo.new.group;
+
+    let message = format!(
+        "{new} receives 100% of traffic but hasn't passed canary analysis, so {stable} is kept for \
+         a rollback. To get a verdict: trimtab bake {name} {new}. To finish without one: trimtab \
+         teardown {name} {stable} --ignore-alarms. To roll back: trimtab rollback {name} {new}"
     );
     Event::warning("ActionRequired", message)
 }

@@ -58,7 +58,8 @@ impl Controller {
                     .await
             }
             Action::Pause(id) => {
-                self.update_rollout(releases, *id, RolloutAction::Pause, "spec.paused is set")
+                let reason = "can't be resumed until the Rollout's spec.paused is false";
+                self.update_rollout(releases, *id, RolloutAction::Pause, reason)
                     .await
             }
             Action::RollBack(id) => self.roll_back(releases, state, *id).await,

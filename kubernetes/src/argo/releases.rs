@@ -101,7 +101,9 @@ impl Releases {
 
         let services: Vec<&str> = services.into_iter().collect();
         let service = match services.as_slice() {
-            [] if pause.is_none() => return Err(Unmanaged::without_warning()),
+            [] if pause.is_none() || argo.spec.replicas == Some(0) => {
+                return Err(Unmanaged::without_warning());
+            }
             [] => {
                 return Err(Unmanaged::with_warning(
                     "no running Pod has the trimtab/service label",

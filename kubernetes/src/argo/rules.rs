@@ -1,6 +1,6 @@
 //! Decides a Rollout's next action, without performing I/O.
 
-use trimtab_proto::v1::{GroupState, RolloutCause, RolloutState, Severity};
+use trimtab_proto::v1::{DeployAnalysis, GroupState, RolloutCause, RolloutState, Severity};
 
 use crate::apiserver::events::Event;
 use crate::argo::action::Action;
@@ -232,6 +232,16 @@ fn decide_finish(argo: &Releases, service: &ServiceState) -> Next {
                 "The rollout canceled the old release's teardown",
             ));
         }
+    }
+
+    // The registry rejects the teardown in this state, which a forced switch can lead to.
+    let analysis = service
+        .status
+        .deploy
+        .as_ref()
+        .map(|deploy| deploy.analysis());
+    if analysis == Some(DeployAnalysis::Stopped) {
+        return Err(events::unproven(argo));
     }
 
     let planned_delay = argo.plan.as_ref().ok().and_then(|plan| plan.teardown_after);

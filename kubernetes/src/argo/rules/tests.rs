@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::json;
 use trimtab_admin::rollout::Plan;
 use trimtab_proto::v1::{
-    Alarm, GroupStatus, GroupWeight, Instance, InstanceDetail, InstanceOrigin, InstanceStatus,
-    Rollout, RolloutPlan, RolloutTarget, Route, RouteChange,
+    Alarm, Deploy, GroupStatus, GroupWeight, Instance, InstanceDetail, InstanceOrigin,
+    InstanceStatus, Rollout, RolloutPlan, RolloutTarget, Route, RouteChange,
 };
 
 use super::*;
@@ -149,8 +149,8 @@ fn bad_release_aborts_argo_and_only_a_new_pause_retries_it() {
 #[test]
 fn each_step_back_has_its_own_event() {
     let mut case = at(50).with(RolloutState::Progressing);
-    // The first change predates the rollout, and the sixth climbs back up.
-    let shares = [25, 5, 100, 90, 50, 1, 50, 1];
+    // The first change predates the rollout, and the second is its first step.
+    let shares = [50, 25, 5, 100, 90, 50, 1, 50, 1];
     let changes = (ID..)
         .zip(shares.windows(2))
         .map(|(revision, pair)| RouteChange {
@@ -266,6 +266,21 @@ fn manual_switch_leads_to_teardown_unless_blocked() {
 }
 
 #[test]
+fn forced_switch_to_an_unproven_release_asks_for_a_verdict() {
+    let mut case = at(100).with(RolloutState::TakenOver);
+    case.service.route_age = TEARDOWN_AFTER;
+    let deploy = |analysis: DeployAnalysis| Deploy {
+        analysis: analysis.into(),
+        ..Deploy::default()
+    };
+
+    case.service.status.deploy = Some(deploy(DeployAnalysis::Stopped));
+    case.expect(None, &["TakenOver", "ActionRequired"]);
+    case.service.status.deploy = Some(deploy(DeployAnalysis::Passed));
+    case.expect(Some(Action::TearDownStable), &["TakenOver"]);
+}
+
+#[test]
 fn service_with_foreign_instances_is_not_managed() {
     let own = at(0).argo.origin;
     let other = || "rollout/other".to_owned();
@@ -330,5 +345,8 @@ fn user_pause_blocks_progress() {
     case.expect(None, &[]);
     let case = case.with(RolloutState::Progressing);
     case.expect(Some(Action::Pause(ID)), &["Step"]);
-    case.with(RolloutState::Paused).expect(None, &["Paused"]);
+    let case = case.with(RolloutState::Paused);
+    case.expect(None, &["Paused"]);
+    let message = &decide(&case.argo, &case.service).events[0].message;
+    assert!(message.contains("set spec.paused to false"), "{message}");
 }
