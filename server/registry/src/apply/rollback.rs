@@ -303,6 +303,20 @@ fn blocked(service: &Service, cause: RollbackBlocked) -> Rejection {
         }
     }
 
+    // The sync controller would undo a switch away from Argo's stable release.
+    let mut origins = service
+        .instances()
+        .filter(|instance| service.weight(instance.group()) > 0)
+        .filter_map(|instance| instance.origin());
+    if let Some(origin) = origins.find(|origin| origin.workload.is_argo_rollout()) {
+        let purpose = format!(
+            "To go back, revert the latest commit for {origin} and run Argo's `promote --full`. To \
+             check progress"
+        );
+        choices.push(step(purpose, Verb::Status));
+        return Rejection::RollbackBlocked { cause, choices };
+    }
+
     // Only standby releases are known to have worked.
     for (name, tally) in service.tally() {
         if tally.ready > 0 && service.group_state(&name) == Some(GroupState::Standby) {

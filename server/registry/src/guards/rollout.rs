@@ -150,10 +150,13 @@ impl Service {
 
         let Canary { service, group, .. } = canary;
         let control = canary.control_names();
-        let message = format!(
+        let mut message = format!(
             "{service} {control} has no ready instances to compare {group} with. Start instances \
-             of {control}, or promote {group} to 100% if it fixes the outage"
+             of {control}"
         );
+        if self.capacity_of(std::slice::from_ref(group)) > 0 {
+            message += &format!(", or promote {group} to 100% if it fixes the outage");
+        }
         Err(Finding::new(Cause::ControlTooSmall, message))
     }
 

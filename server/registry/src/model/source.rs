@@ -42,6 +42,13 @@ impl SourceName {
     }
 }
 
+impl Workload {
+    /// Returns whether the workload is an Argo Rollout, which decides which release gets traffic.
+    pub fn is_argo_rollout(&self) -> bool {
+        self.as_str().starts_with("rollout/")
+    }
+}
+
 fn check_label(value: &str) -> Result<(), &'static str> {
     let rule = "must be 1 to 63 characters from [a-z0-9._-], starting and ending with a letter or \
                 digit";

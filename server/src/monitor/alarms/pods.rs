@@ -43,8 +43,8 @@ pub(super) fn adjust(
 fn no_pods_alarm(view: &ServiceView) -> Alarm {
     let service = &view.service;
     Alarm {
-        advice: "Start its Pods or, if the service was deleted, remove it".to_owned(),
-        action: command(format!("trimtab forget {service}")),
+        advice: "Scale it up or, if it's no longer needed, remove its gateway and other callers"
+            .to_owned(),
         details: vec!["Any request to it would fail".to_owned()],
         ..alarm(
             AlarmKind::GroupDown,
@@ -66,7 +66,7 @@ fn advise_revert(existing: &mut Alarm, view: &ServiceView) {
         .filter(|group| coverage.level == Level::Dark && group.weight > 0);
     let argo_pod = fallbacks.flat_map(|group| &group.members).find_map(|pod| {
         let origin = pod.origin()?;
-        let is_argo_rollout = origin.workload.as_str().starts_with("rollout/");
+        let is_argo_rollout = origin.workload.is_argo_rollout();
         is_argo_rollout.then_some((pod.group(), origin))
     });
 

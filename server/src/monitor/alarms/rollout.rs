@@ -89,6 +89,12 @@ fn control_capacity_alarm(rollout: &Rollout, service: &Service, canary: &Canary)
         let message = format!(
             "the rollout of {group} cannot advance because {control} has no ready instances"
         );
+        if service.capacity_of(std::slice::from_ref(group)) == 0 {
+            return Some(Alarm {
+                advice: format!("Start instances of {control} and {group}"),
+                ..alarm(AlarmKind::TooFewInstances, message)
+            });
+        }
         return Some(Alarm {
             advice: format!(
                 "Start instances of {control}. If {group} is the fix, skip analysis and send it \
