@@ -45,15 +45,10 @@ impl Service {
         &self.metadata.name
     }
 
-    /// Returns whether the Service targets `pod`'s registered port and isn't annotated to allow
+    /// Returns whether the Service sends traffic to `pod` on any port and isn't annotated to allow
     /// bypass. The Pod must be in the Service's namespace.
-    pub(crate) fn reaches(&self, pod: &RunningPod) -> bool {
+    pub(crate) fn selects(&self, pod: &RunningPod) -> bool {
         let Spec { selector, ports } = &self.spec;
-        let targets_registered_port = |port: &ServicePort| match &port.target_port {
-            Some(IntOrString::String(name)) => pod.port_name.as_ref() == Some(name),
-            Some(IntOrString::Int(number)) => *number == i32::from(pod.port),
-            None => port.port == i32::from(pod.port),
-        };
         let selects_pod = !selector.is_empty()
             && selector
                 .iter()
@@ -61,6 +56,16 @@ impl Service {
         let annotation = self.metadata.annotations.get(ALLOW_BYPASS);
         let allows_bypass = annotation.is_some_and(|value| value == "true");
 
-        selects_pod && ports.iter().any(targets_registered_port) && !allows_bypass
+        selects_pod && !ports.is_empty() && !allows_bypass
+    }
+
+    /// Like [`Service::selects`], but only for `pod`'s registered port.
+    pub(crate) fn reaches(&self, pod: &RunningPod) -> bool {
+        let targets_registered_port = |port: &ServicePort| match &port.target_port {
+            Some(IntOrString::String(name)) => pod.port_name.as_ref() == Some(name),
+            Some(IntOrString::Int(number)) => *number == i32::from(pod.port),
+            None => port.port == i32::from(pod.port),
+        };
+        self.selects(pod) && self.spec.ports.iter().any(targets_registered_port)
     }
 }

@@ -8,10 +8,20 @@ use crate::service::Service;
 /// The Pods in one namespace.
 type Pods<'a> = [(&'a PodRef, &'a RunningPod)];
 
-/// Finds Services that select multiple groups, and maps each affected Pod to the Service's name.
+/// Finds Services that select multiple groups on the registered port, and maps each affected Pod to
+/// the Service's name.
 pub(super) fn bypasses<'a>(
     pods: &Pods<'a>,
     services: &'a [Service],
+) -> HashMap<&'a PodRef, &'a str> {
+    across_groups(pods, services, Service::reaches)
+}
+
+/// Finds Services that match Pods in multiple groups, and maps each such Pod to the Service's name.
+fn across_groups<'a>(
+    pods: &Pods<'a>,
+    services: &'a [Service],
+    is_match: fn(&Service, &RunningPod) -> bool,
 ) -> HashMap<&'a PodRef, &'a str> {
     let mut by_service = BTreeMap::<_, Vec<_>>::new();
     for &(reference, pod) in pods {
@@ -31,7 +41,7 @@ pub(super) fn bypasses<'a>(
             let selected_pods: Vec<_> = pods
                 .iter()
                 .copied()
-                .filter(|(_, pod)| service.reaches(pod))
+                .filter(|(_, pod)| is_match(service, pod))
                 .collect();
             if has_multiple_groups(&selected_pods) {
                 bypassed_pods.extend(
@@ -61,6 +71,20 @@ pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a
         )
     });
 
+    // Trimtab can't route other ports, so these only get an Event. They don't block a teardown.
+    let other_ports = across_groups(pods, services, |service, pod| {
+        service.selects(pod) && !service.reaches(pod)
+    });
+    let port_warnings = other_ports.into_iter().map(|(pod, service)| {
+        let message = format!(
+            "Service {service} selects Pods from multiple groups on a port that isn't registered, \
+             so dark or rolled-back releases serve that port. Select a single group, or make it \
+             the Rollout's stableService"
+        );
+        let reason = "PortNotRouted";
+        (pod, Warning { reason, message })
+    });
+
     let replacement_warnings = replacements(pods).map(|pod| {
         let message =
             "Not analyzed: Kubernetes is replacing this group's Pods in place. To use canary \
@@ -75,7 +99,10 @@ pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a
         )
     });
 
-    bypass_warnings.chain(replacement_warnings).collect()
+    bypass_warnings
+        .chain(port_warnings)
+        .chain(replacement_warnings)
+        .collect()
 }
 
 /// Returns the Pods created by a rolling update. A Pod qualifies if the oldest Pod in its workload

@@ -90,6 +90,8 @@ pub(crate) async fn weight_bypass_and_rolling_update_are_reported(plane: &Contro
         .await;
     pods.wait_for_event("dark Warning WeightsBypassed: Service catalog")
         .await;
+    pods.wait_for_event("dark Warning PortNotRouted: Service metrics")
+        .await;
 
     let updated = pods
         .manifest("b", "catalog", "v1")
