@@ -130,3 +130,14 @@ tests:
           - { labels: '{alertname="TrimtabClientCertificatesExpiring"}', value: 1 }
           - { labels: '{alertname="TrimtabMassExpiry"}', value: 1 }
           - { labels: '{alertname="TrimtabXdsConfigRejected"}', value: 1 }
+
+  - name: a gateway has no available Pods
+    interval: 1m
+    input_series:
+      - { series: 'kube_deployment_status_replicas_available{deployment="trimtab-gateway-cart"}', values: 0x10 }
+      - { series: 'kube_deployment_status_replicas_available{deployment="trimtab-gateway-pay"}', values: 1x10 }
+      - { series: 'kube_deployment_status_replicas_available{deployment="cart"}', values: 0x10 }
+    promql_expr_test:
+      - expr: count by (deployment) (ALERTS{alertname="TrimtabGatewayDown",alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{ labels: '{deployment="trimtab-gateway-cart"}', value: 1 }]

@@ -162,3 +162,14 @@ groups:
         annotations:
           summary: "{{ $value }} gRPC clients or Envoys rejected a route update and are using an older route"
           command: trimtab status
+
+  # Needs kube-state-metrics. Edit the pattern if the Helm release isn't named trimtab.
+  - name: trimtab-kubernetes
+    rules:
+      - alert: TrimtabGatewayDown
+        expr: kube_deployment_status_replicas_available{deployment=~"trimtab-gateway-.+"} == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.deployment }} in {{ $labels.namespace }} has no available Pods, so its Service is down"
+          command: kubectl --namespace={{ $labels.namespace }} describe deployment {{ $labels.deployment }}

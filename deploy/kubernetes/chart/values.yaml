@@ -70,8 +70,8 @@ sync:
   # This cluster's name in the registry. The sync controller's certificate needs the source/NAME
   # role.
   source: kubernetes
-  # Namespaces to register Pods from. They must already exist, and each gets a ConfigMap for
-  # callers.
+  # Namespaces to register Pods from. Each gets a ConfigMap for callers, so upgrades fail unless
+  # they all exist.
   namespaces: [default]
   # Run canary analysis for Argo Rollouts. Allows the sync controller to shift traffic for the
   # services it registers.
@@ -94,16 +94,18 @@ sync:
 # RELEASE-link-REGION Secret must contain a certificate with the source/link.REGION role.
 links: []
 
-# Envoy gateway for plain HTTP. To route a Service through it, set the selector
-# `trimtab/gateway: RELEASE` and `targetPort: gateway`.
+# Envoy gateways for plain HTTP, one per service. To route a Service through its gateway, set the
+# selector `trimtab/gateway: NAME` and `targetPort: gateway`.
 gateway:
-  # Namespaces to deploy a gateway in. Each must also be in sync.namespaces.
-  namespaces: []
-  # Ingress hosts, e.g. { host: shop.example.com, namespace: shop, service: cart }. Point the
-  # Ingress at that namespace's RELEASE-ingress Service, which serves only these hosts.
-  hosts: []
-  # Set to null if an autoscaler manages the gateway, so that upgrades leave the count alone.
-  # Kubernetes scales an existing gateway to one Pod when you do, until the autoscaler corrects it.
+  # For example, { name: cart, namespace: shop }. The name is the Pods' trimtab/service label, and
+  # the namespace must be in sync.namespaces. An entry can also set:
+  #   replicas: overrides gateway.replicas.
+  #   keepBucketHeader: true lets callers choose their release with the trimtab-bucket header, for
+  #     sticky call chains. Don't set it if external clients can reach the Service.
+  services: []
+  # Pods per gateway. Set to null if an autoscaler manages them, so that upgrades leave the count
+  # alone. Kubernetes scales an existing gateway to one Pod when you do, until the autoscaler
+  # corrects it.
   replicas: 2
   image: envoyproxy/envoy:distroless-v1.40.0
   # Worker threads per Pod.
@@ -111,8 +113,11 @@ gateway:
   # How long a terminating Pod keeps serving (minimum 30). Requests and streams still open after
   # that are dropped.
   drainSeconds: 30
-  # Extra `trimtab xds bootstrap` flags, e.g. --response-timeout=30s. Sticky routing flags aren't
-  # supported.
+  # Log every request to stdout.
+  accessLog: false
+  # Serve Envoy's Prometheus metrics at /metrics on the `metrics` port, 9902.
+  metrics: false
+  # Extra `trimtab xds bootstrap` flags, e.g. --response-timeout=30s.
   bootstrapArgs: []
   resources:
     requests: { cpu: 100m, memory: 128Mi }

@@ -20,7 +20,7 @@ test('alert rules pass their unit tests and include remediation advice', () => {
   promtool(['check', 'rules', '--lint-fatal', 'alerts.yaml'], { cwd: DEPLOY });
   promtool(['test', 'rules', 'alerts.test.yaml'], { cwd: DEPLOY });
   for (const rule of read('deploy/prometheus/alerts.yaml').split('- alert: ').slice(1)) {
-    assert.match(rule, /summary: .+\n +command: trimtab /);
+    assert.match(rule, /summary: .+\n +command: (trimtab|kubectl) /);
   }
 });
 

@@ -84,6 +84,31 @@ preferredDuringSchedulingIgnoredDuringExecution:
 {{- end }}
 
 {{/*
+Spreads a Deployment's Pods evenly across nodes, and across zones where possible. Each revision is
+spread separately, and only over nodes that can run it, so this works on a single node. Takes the
+selector labels.
+*/}}
+{{- define "trimtab.topologySpread" -}}
+{{- range $key, $action := dict "kubernetes.io/hostname" "DoNotSchedule" "topology.kubernetes.io/zone" "ScheduleAnyway" }}
+- topologyKey: {{ $key }}
+  whenUnsatisfiable: {{ $action }}
+  maxSkew: 1
+  labelSelector: { matchLabels: {{ toJson $ }} }
+  matchLabelKeys: [pod-template-hash]
+  nodeTaintsPolicy: Honor
+{{- end }}
+{{- end }}
+
+{{/* Comma-separated namespaces that run a gateway. */}}
+{{- define "trimtab.gatewayNamespaces" -}}
+{{- $namespaces := list }}
+{{- range .Values.gateway.services }}
+{{- $namespaces = append $namespaces .namespace }}
+{{- end }}
+{{- $namespaces | uniq | join "," }}
+{{- end }}
+
+{{/*
 Annotations for a gateway's resources. Application Services point at the gateway, so it has to keep
 working after the chart is rolled back to a revision without it.
 */}}

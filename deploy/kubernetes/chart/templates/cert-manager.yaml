@@ -35,11 +35,11 @@ metadata:
 spec: { ca: { secretName: {{ $name }}-ca } }
 {{- end }}
 {{- $roles := dict "replica" "replica" "sync" (print "source/" .Values.sync.source) "operator" "operator/admin" }}
-{{- range .Values.gateway.namespaces }}
+{{- range .Values.gateway.services }}
 {{- if not (hasSuffix "ClusterIssuer" (get $.Values.certManager.issuerRef "kind")) }}
 {{- fail "a gateway needs its Secret in its own namespace. Set certManager.issuerRef to a ClusterIssuer with an approver policy. If the registry is already running, the issuer must use its current CA" }}
 {{- end }}
-{{- $_ := set $roles (print "gateway/" .) (print "reader/gateway." .) }}
+{{- $_ := set $roles (print "gateway/" .namespace) (print "reader/gateway." .namespace) }}
 {{- end }}
 {{- range .Values.links }}
 {{- if not $.Values.certManager.issuerRef }}

@@ -1,21 +1,19 @@
 {{- $component := list . "gateway" }}
 {{- $values := .Values.gateway }}
-{{- $name := print .Release.Name "-gateway" }}
 {{- $labels := include "trimtab.labels" $component }}
 {{- $seen := dict }}
-{{- range $values.hosts }}
-{{- if hasKey $seen (print .namespace "/" .host) }}
-{{- fail (printf "gateway.hosts lists %s twice. Each service needs its own host" .host) }}
-{{- end }}
-{{- $_ := set $seen (print .namespace "/" .host) true }}
-{{- if not (has .namespace $values.namespaces) }}
-{{- fail (printf "gateway.hosts lists %s in namespace %s, which is missing from gateway.namespaces" .host .namespace) }}
-{{- end }}
-{{- end }}
-{{- range $namespace := $values.namespaces }}
+{{- range $service := $values.services }}
+{{- $namespace := $service.namespace }}
 {{- if not (has $namespace $.Values.sync.namespaces) }}
-{{- fail (printf "gateway.namespaces lists %s, which is missing from sync.namespaces" $namespace) }}
+{{- fail (printf "gateway.services lists %s in namespace %s, which is missing from sync.namespaces" $service.name $namespace) }}
 {{- end }}
+{{- if hasKey $seen (print $namespace "/" $service.name) }}
+{{- fail (printf "gateway.services lists %s in namespace %s twice" $service.name $namespace) }}
+{{- end }}
+{{- $_ := set $seen (print $namespace "/" $service.name) true }}
+{{- $name := print $.Release.Name "-gateway-" $service.name }}
+{{- $selector := merge (dict "trimtab/gateway" $service.name) (include "trimtab.selector" $component | fromYaml) }}
+{{- $replicas := ternary $service.replicas $values.replicas (hasKey $service "replicas") }}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -25,16 +23,16 @@ metadata:
   labels: {{- $labels | nindent 4 }}
   annotations: {{ include "trimtab.keep" $ }}
 spec:
-  {{- if not (kindIs "invalid" $values.replicas) }}
-  replicas: {{ $values.replicas }}
+  {{- if not (kindIs "invalid" $replicas) }}
+  replicas: {{ $replicas }}
   {{- end }}
   # Keep old Pods until their replacements have routes.
   strategy: { rollingUpdate: { maxUnavailable: 0, maxSurge: 100% } }
   selector:
-    matchLabels: {{- include "trimtab.selector" $component | nindent 6 }}
+    matchLabels: {{ toJson $selector }}
   template:
     metadata:
-      labels: {{ merge (dict "trimtab/gateway" $.Release.Name) (fromYaml $labels) $values.podLabels | toJson }}
+      labels: {{ merge (dict) $selector (fromYaml $labels) $values.podLabels | toJson }}
       {{- with $values.podAnnotations }}
       annotations: {{ toJson . }}
       {{- end }}
@@ -42,28 +40,32 @@ spec:
       {{- include "trimtab.pod" (list $ $values) | nindent 6 }}
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: {{ add $values.drainSeconds 5 }}
-      affinity:
-        podAntiAffinity: {{- include "trimtab.spreading" $component | nindent 10 }}
+      topologySpreadConstraints: {{- include "trimtab.topologySpread" $selector | nindent 8 }}
       initContainers:
         - name: bootstrap
           {{- include "trimtab.container" (list $ (omit $values "image")) | nindent 10 }}
           args:
             - xds
             - bootstrap
+            - {{ quote $service.name }}
             - --for=envoy
-            - --gateway={{ $.Values.sync.source }}/{{ $namespace }}
+            - --gateway
+            - --namespace={{ $.Values.sync.source }}/{{ $namespace }}
             - --listen=0.0.0.0:8080
-            - --ingress-listen=0.0.0.0:8081
             # Preserve the ingress's X-Forwarded-Proto, as a plain Service would.
             - --trusted-proxies=1
             - --servers={{ $.Release.Name }}-xds.{{ include "trimtab.domain" $ }}:7080
             - --tls=/etc/trimtab/tls
             - --secrets=/run/envoy
             - --out=/run/envoy/bootstrap.json
-            {{- range $values.hosts }}
-            {{- if eq .namespace $namespace }}
-            - --host={{ .service }}={{ .host }}
+            {{- if $service.keepBucketHeader }}
+            - --keep-bucket-header
             {{- end }}
+            {{- if $values.accessLog }}
+            - --access-log
+            {{- end }}
+            {{- if $values.metrics }}
+            - --admin=/run/envoy/admin.sock
             {{- end }}
             {{- range $values.bootstrapArgs }}
             - {{ quote . }}
@@ -83,27 +85,28 @@ spec:
             - {{ quote $values.concurrency }}
             - --log-level
             - warning
-          ports: [{ name: gateway, containerPort: 8080 }, { name: ingress, containerPort: 8081 }]
+            # Routes include deprecated fields that older gRPC clients need.
+            - --skip-deprecated-logs
+            {{- if $values.metrics }}
+            - --config-yaml
+            - {{ $.Files.Get "gateway-metrics.yaml" | fromYaml | toJson | quote }}
+            {{- end }}
+          ports:
+            - { name: gateway, containerPort: 8080 }
+            {{- if $values.metrics }}
+            - { name: metrics, containerPort: 9902 }
+            {{- end }}
           # Ready once Envoy has routes, which it keeps if the registry becomes unavailable.
-          readinessProbe: { httpGet: { port: gateway, path: /trimtab/ready }, periodSeconds: 2, timeoutSeconds: 3 }
+          readinessProbe:
+            httpGet: { port: gateway, httpHeaders: [{ name: Host, value: ready.trimtab.invalid }] }
+            periodSeconds: 2
+            timeoutSeconds: 3
           # Envoy asks callers to reconnect after 20 s.
           lifecycle: { preStop: { sleep: { seconds: {{ $values.drainSeconds }} } } }
           volumeMounts: *mounts
       volumes:
-        - { name: tls, secret: { secretName: {{ $name }}, defaultMode: 0440 } }
+        - { name: tls, secret: { secretName: {{ $.Release.Name }}-gateway, defaultMode: 0440 } }
         - { name: config, emptyDir: {} }
----
-# Ingress backend. Serves only gateway.hosts, whatever Host header an external client sends.
-apiVersion: v1
-kind: Service
-metadata:
-  name: {{ $.Release.Name }}-ingress
-  namespace: {{ quote $namespace }}
-  labels: {{- $labels | nindent 4 }}
-  annotations: {{ include "trimtab.keep" $ }}
-spec:
-  selector: {{- include "trimtab.selector" $component | nindent 4 }}
-  ports: [{ name: http, port: 80, targetPort: ingress }]
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -115,5 +118,5 @@ metadata:
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {{- include "trimtab.selector" $component | nindent 6 }}
+    matchLabels: {{ toJson $selector }}
 {{- end }}

@@ -20,8 +20,7 @@ spec:
     spec:
       {{- include "trimtab.pod" (list . $values) | nindent 6 }}
       serviceAccountName: {{ .Release.Name }}-sync
-      affinity:
-        podAntiAffinity: {{- include "trimtab.spreading" $component | nindent 10 }}
+      topologySpreadConstraints: {{- include "trimtab.topologySpread" (include "trimtab.selector" $component | fromYaml) | nindent 8 }}
       containers:
         - name: sync
           {{- include "trimtab.container" (list . $values) | nindent 10 }}
