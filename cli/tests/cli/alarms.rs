@@ -186,6 +186,35 @@ fn losing_half_of_the_only_group_raises_alarm() {
 }
 
 #[test]
+fn bake_on_a_fixed_fleet_only_raises_alarm_if_a_release_is_too_small_for_its_share() {
+    let registry = start_registry();
+    let register = |group: &str, id: &str| {
+        let address = unused_address().to_string();
+        registry.register("catalog", group, id, &address)
+    };
+    let _last = register("v41", "a");
+    let needed = register("v41", "b");
+    let replaced = ["c", "d"].map(|id| register("v41", id));
+    let _new = ["e", "f"].map(|id| register("v42", id));
+    registry.json(&["canary", "catalog", "v42", "--share", "50%"]);
+    let _bake = registry.start_command(&["bake", "catalog", "v42"]);
+
+    drop(replaced);
+    let status = registry.until(&["status", "catalog"], |status| {
+        let mut groups = status["groups"].as_array().into_iter().flatten();
+        status["deploy"]["analysis"] == "live"
+            && groups.any(|group| group["name"] == "v41" && group["ready"] == 2)
+    });
+    assert_eq!(alarm(&status, "too_few_instances"), None, "{status:#}");
+
+    drop(needed);
+    registry.until(&["status", "catalog"], |status| {
+        alarm(status, "too_few_instances")
+            .is_some_and(|alarm| alarm["advice"] == "Scale up v41, or give it a smaller share")
+    });
+}
+
+#[test]
 fn requests_without_reachable_instance_count_as_errors() {
     let registry = start_registry();
     // The instance is READY, but callers cannot connect to it.

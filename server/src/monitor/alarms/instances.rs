@@ -38,7 +38,7 @@ pub(super) fn suspect_alarm(view: &ServiceView, group: &GroupStatus) -> Option<A
 pub(super) fn too_few_ready_alarm(shortfall: &TooFewReady) -> Alarm {
     Alarm {
         group: shortfall.group.to_string(),
-        advice: format!("Scale up {}", shortfall.group),
+        advice: format!("Scale up {}, or give it a smaller share", shortfall.group),
         ..alarm(AlarmKind::TooFewInstances, shortfall.to_string())
     }
 }

@@ -105,18 +105,20 @@ fn control_capacity_alarm(rollout: &Rollout, service: &Service, canary: &Canary)
         });
     }
 
+    // A bake doesn't need the control at full size, and on a fixed fleet, every healthy deploy
+    // shrinks it. Another alarm fires if it's too small for its own share.
+    if rollout.is_bake() {
+        return None;
+    }
+
     let Err(finding) = service.check_control(canary) else {
         return None;
     };
     let limit = percent(SAFE_SHARE_MAX);
-    let consequence = if rollout.is_bake() {
-        format!("the bake of {group} may be unable to roll back")
-    } else {
-        format!("the rollout of {group} cannot advance beyond {limit}%")
-    };
     Some(Alarm {
         advice: format!(
-            "Scale up {}. Until then, {consequence}",
+            "Keep {} at full size, or the rollout of {group} cannot advance beyond {limit}%. To \
+             replace machines one by one, see docs/guides/fixed-fleet.md",
             canary.control_names()
         ),
         ..alarm(AlarmKind::TooFewInstances, finding.message)
