@@ -9,6 +9,7 @@
 //! ```
 
 mod examples;
+mod fleet;
 mod outcome;
 mod recovery;
 mod script;
@@ -48,10 +49,10 @@ const DOCS_SEEDS: Range<u64> = 1_000_000..1_002_000;
 /// How many of those runs may make a move that does lasting harm, however they're deployed.
 const HARMFUL_MOVES_MAX: usize = 11;
 
-struct Rollout {
+struct Rollout<O = Outcome> {
     seed: u64,
     service: Service,
-    outcome: Outcome,
+    outcome: O,
 }
 
 /// A table row: its label, a filter that selects rollouts, and the statistic to report.
@@ -84,12 +85,14 @@ const ROWS: &[Row] = {
 };
 
 impl Rollout {
-    fn location(&self) -> Option<FaultLocation> {
-        self.service.fault.as_ref().map(|fault| fault.location)
-    }
-
     fn is_fault_free(&self) -> bool {
         self.location().is_none() && !self.outcome.was_overloaded
+    }
+}
+
+impl<O> Rollout<O> {
+    fn location(&self) -> Option<FaultLocation> {
+        self.service.fault.as_ref().map(|fault| fault.location)
     }
 
     fn has_broken_control(&self) -> bool {

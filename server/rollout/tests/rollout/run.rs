@@ -6,7 +6,7 @@ use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals};
-use trimtab_registry::command::{Change, Command, MoveRollout};
+use trimtab_registry::command::{Change, Command, MoveRollout, Target};
 use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::rollout::{Move, NotificationKind, Plan, Rollout, State};
 use trimtab_registry::timestamp::Timestamp;
@@ -24,6 +24,8 @@ pub(crate) struct Run {
     summary: Summary,
     started_at: Timestamp,
     history: History,
+    /// Whether a passed bake is followed by the rest of the README's deploy script.
+    continues_script: bool,
 }
 
 /// The time and traffic split at the start of an interval.
@@ -66,6 +68,21 @@ impl Run {
     /// If `plan` is a bake, this runs the README's deploy script instead, using `plan` for the
     /// first bake.
     pub(crate) fn start(
+        log: Log,
+        plan: Plan,
+        seconds: u64,
+        requests: impl FnMut(&Log, Moment) -> ServiceLoad,
+    ) -> Run {
+        let first_shift = plan.is_bake.then(|| canary("v2", 25));
+        Run {
+            continues_script: true,
+            ..Run::start_after(first_shift, log, plan, seconds, requests)
+        }
+    }
+
+    /// Records `seconds` of v1 traffic, applies `first_shift`, and starts one rollout or bake.
+    pub(crate) fn start_after(
+        first_shift: Option<Target>,
         mut log: Log,
         plan: Plan,
         seconds: u64,
@@ -121,8 +138,8 @@ impl Run {
             log.now_ms += INTERVAL_MS;
             history.record(log.now(), &poll(&sum));
         }
-        if plan.is_bake {
-            log.shift("s", canary("v2", 25));
+        if let Some(target) = first_shift {
+            log.shift("s", target);
         }
         log.start(plan);
         let rollout = log.rollout();
@@ -144,7 +161,14 @@ impl Run {
             summary,
             started_at: rollout.started_at,
             history,
+            continues_script: false,
         }
+    }
+
+    /// Starts the deploy's next bake.
+    pub(crate) fn bake(&mut self, plan: Plan) {
+        self.log.start(plan);
+        self.analyzer = Analyzer::new(&self.log.rollout(), &self.history);
     }
 
     /// Simulates a leader change by rebuilding the analyzer from its checkpoint.
@@ -203,7 +227,9 @@ impl Run {
             checkpoint: self.analyzer.checkpoint().encode_to_vec().into(),
             at: log.now(),
         }));
-        self.continue_script();
+        if self.continues_script {
+            self.continue_script();
+        }
 
         let (rollout, now) = (self.log.rollout(), self.moment());
         self.analyzer.sync_step(&rollout);
@@ -234,12 +260,11 @@ impl Run {
             .try_shift("s", switch_to("v2"), Change::default())
             .is_ok()
         {
-            self.log.start(Plan {
+            self.bake(Plan {
                 bake_seconds: 1_800,
                 steps: Plan::default().steps,
                 ..bake.plan.clone()
             });
-            self.analyzer = Analyzer::new(&self.log.rollout(), &self.history);
         }
     }
 

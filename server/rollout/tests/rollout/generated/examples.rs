@@ -8,7 +8,7 @@ use super::service::{Autoscaler, Effect, Fault, FaultLocation, Peak, Service};
 
 const SEEDS: u64 = 5;
 
-fn service(requests_per_second: f64) -> Service {
+pub(super) fn service(requests_per_second: f64) -> Service {
     Service {
         requests_per_second,
         instances: 4,
@@ -32,11 +32,11 @@ fn service(requests_per_second: f64) -> Service {
 }
 
 /// Returns a continuous fault that starts `minute` minutes into the rollout.
-fn fault(location: FaultLocation, effect: Effect, minute: f64) -> Option<Fault> {
+pub(super) fn fault(location: FaultLocation, effect: Effect, minute: f64) -> Option<Fault> {
     Some(Fault::continuous(location, effect, minute..f64::INFINITY))
 }
 
-fn errors(fraction: f64) -> Effect {
+pub(super) fn errors(fraction: f64) -> Effect {
     Effect::Errors {
         fraction,
         status: 500,

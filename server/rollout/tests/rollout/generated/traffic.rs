@@ -347,25 +347,42 @@ impl<'a> Traffic<'a> {
                 .iter()
                 .all(|needed| *needed < release.machines.len())
             {
-                release.machines.pop();
-                let id = format!("{}-{}", release.group, release.machines.len());
-                log.remove(&id, None);
+                release.stop_machine(log);
             }
             while release
                 .needed
                 .range(..SCALE_UP_INTERVALS)
                 .all(|needed| *needed > release.machines.len())
             {
-                log.register("s", release.group, release.machines.len());
-                release
-                    .machines
-                    .push(Machine::new(service, &mut self.random));
+                release.start_machine(log, Machine::new(service, &mut self.random));
+            }
+        }
+    }
+
+    /// Starts or stops instances until the control and the canary have these `sizes`.
+    pub(super) fn resize(&mut self, log: &mut Log, sizes: [usize; 2]) {
+        for (release, size) in self.releases.iter_mut().zip(sizes) {
+            while release.machines.len() > size {
+                release.stop_machine(log);
+            }
+            while release.machines.len() < size {
+                release.start_machine(log, Machine::new(self.service, &mut self.random));
             }
         }
     }
 }
 
 impl Release {
+    fn start_machine(&mut self, log: &mut Log, machine: Machine) {
+        log.register("s", self.group, self.machines.len());
+        self.machines.push(machine);
+    }
+
+    fn stop_machine(&mut self, log: &mut Log) {
+        self.machines.pop();
+        log.remove(&format!("{}-{}", self.group, self.machines.len()), None);
+    }
+
     /// Starts the requests in `row`, `offset` seconds into the interval `now`.
     fn send(&mut self, instance: &Instance, row: Row, now: i64, offset: f64) {
         let seconds = row.sums.micros as f64 / 1e6 / row.sums.requests as f64;
