@@ -50,8 +50,9 @@ const ROWS: &[Row] = &[
 /// Replaces one machine at a time, and goes back if a bake doesn't pass.
 fn deploy(service: &Service, seed: u64) -> Outcome {
     let size = service.instances;
-    let plan = Plan {
+    let plan = |old_size: usize| Plan {
         if_no_data: service.if_no_data,
+        report_only: 4 * old_size < 3 * size,
         ..bake_for(BAKE_SECONDS)
     };
     let mut traffic = Traffic::new(service, seed);
@@ -60,7 +61,7 @@ fn deploy(service: &Service, seed: u64) -> Outcome {
     let mut run = Run::start_after(
         Some(forward(1, size)),
         log,
-        plan.clone(),
+        plan(size),
         60 * service.minutes_before,
         |log, at| traffic.interval(log, at),
     );
@@ -68,9 +69,10 @@ fn deploy(service: &Service, seed: u64) -> Outcome {
     let mut outcome = Outcome::default();
     for machine in 1..=size {
         if machine > 1 {
-            traffic.resize(&mut run.log, [size + 1 - machine, machine]);
+            let old_size = size + 1 - machine;
+            traffic.resize(&mut run.log, [old_size, machine]);
             run.log.shift("s", forward(machine, size));
-            run.bake(plan.clone());
+            run.bake(plan(old_size));
         }
 
         outcome.overloaded_seconds += finish_bake(&mut run, &mut traffic, service);
@@ -225,13 +227,13 @@ fn broken_release_is_rolled_back_at_the_first_machine() {
 }
 
 #[test]
-fn release_that_breaks_halfway_is_held_instead_of_leaving_the_old_one_overloaded() {
+fn release_that_breaks_halfway_is_held_instead_of_overloading_the_old_one() {
     let service = Service {
         fault: fault(FaultLocation::Canary, errors(0.05), 16.0),
         ..busy_fleet()
     };
     check(&service, |outcome| {
-        outcome.stopped_at == Some((4, State::Held)) && outcome.overloaded_seconds <= 60.0
+        outcome.stopped_at == Some((4, State::Held)) && outcome.overloaded_seconds == 0.0
     });
 }
 
