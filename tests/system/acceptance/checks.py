@@ -10,6 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from fixture import NEW, OLD, free_addresses, require, seconds, share_of, until
+from fleet import CHECKS as FLEET_CHECKS
 from recovery import CHECKS as RECOVERY_CHECKS
 from responses import flask_cors, random_names
 
@@ -399,6 +400,7 @@ CHECKS = {
     **{f"9-slow-machine-{client}": partial(slow_machine, client) for client in ("crate", "envoy")},
     "9-fails-one-tenant": fails_one_tenant,
     "9-ejection-in-outage": ejection_in_outage,
+    **FLEET_CHECKS,
     **RECOVERY_CHECKS,
     "responses-flask-cors": flask_cors,
     "responses-random-names": random_names,

@@ -1,0 +1,335 @@
+"""Checks `deploy/replace-fleet` on machines that each run one instance of limited capacity.
+
+A machine is a loopback address. The script's hook and its `trimtab` commands call back into
+`Fleet`, which starts and stops the instances, and can kill the script between any two steps.
+"""
+
+import os
+import signal
+import threading
+import time
+from functools import partial
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from fixture import NEW, OLD, ROOT, require, until
+
+MINUTE = 60
+ALL = 10_000
+# An instance handles five requests per second, and queues the rest until they time out.
+INSTANCE = "--serial --latency 200ms --random"
+# Requests per second for each machine, which is 70% of its capacity.
+RATE = 3.5
+# Scales an analysis minute to 24 s, so a baseline takes 72 s. Latency would only reflect host load.
+BAKE = "--for 30s --ignore latency"
+BASELINE_SECONDS = 85
+UNANALYZED_BAKE = "--for 1s --if-no-data continue"
+ROLLED_BACK, HELD = 5, 6
+
+
+class Fleet:
+    """`size` machines that run the old release, and `spares` idle ones."""
+
+    def __init__(self, fixture, size, spares=1, batch=1, bake=BAKE):
+        self.fixture, self.size, self.bake = fixture, size, bake
+        self.options = f"--spares {spares} --batch {batch}"
+        self.machines = [f"127.0.0.{number + 1}" for number in range(size + spares)]
+        self.serving = min(size, size + spares - batch)
+        self.running, self.faults, self.violations = {}, "", []
+        self.script, self.interrupt_unless = None, None
+        self.lock = threading.Lock()
+        self.install_commands()
+
+        for machine in self.machines[:size]:
+            self.start(machine, OLD)
+        fixture.cli(f"wait {fixture.service} {OLD} --ready {size} --timeout 2m")
+
+    def install_commands(self):
+        fleet, directory = self, self.fixture.processes.directory
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_POST(self):
+                action, *arguments = self.path[1:].split("/")
+                with fleet.lock:
+                    if arguments:
+                        {"start": fleet.start, "stop": fleet.stop}[action](*arguments)
+                    fleet.interrupt_if_changed()
+                self.send_response(204)
+                self.end_headers()
+
+            def log_message(self, *_):
+                pass
+
+        server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        post = f"curl -fsS --noproxy '*' -X POST http://127.0.0.1:{server.server_port}"
+        commands = {
+            "hook": f'{post}/"$1/$2/$3"',
+            "trimtab": f'"{self.fixture.registry.trimtab}" "$@" && {post}/done',
+        }
+        for name, command in commands.items():
+            (directory / name).write_text(f"#!/bin/sh\n{command}\n")
+            (directory / name).chmod(0o755)
+
+    def start(self, machine, release):
+        if machine in self.running:
+            if self.running[machine][0] != release:
+                self.violations.append(f"{release} was started on {machine}, which is in use")
+            return
+
+        fixture, faults = self.fixture, self.faults if release == NEW else ""
+        line = f"demo server {fixture.service} {release} {machine} --listen {machine}:0"
+        line += f" {INSTANCE} {faults} --endpoints {fixture.registry.endpoints}"
+        process = fixture.processes.start(machine, [fixture.registry.trimtab, *line.split()])
+        self.running[machine] = (release, process)
+
+    def stop(self, machine, release):
+        if machine not in self.running_on(release):
+            return
+
+        weight, left = self.fixture.weights().get(release, 0), len(self.running_on(release)) - 1
+        if (weight - 1) * self.serving > left * ALL:
+            self.violations.append(f"{release} had {weight / 100}% on {left} machines")
+        _, process = self.running[machine]
+        process.terminate()
+        process.wait()
+        del self.running[machine]
+
+    def running_on(self, release):
+        return [machine for machine, (name, _) in self.running.copy().items() if name == release]
+
+    def inject(self, faults):
+        """Breaks the new release, including the instances that start later."""
+        with self.lock:
+            self.faults = faults
+            for machine in self.running_on(NEW):
+                print(faults, file=self.running[machine][1].stdin, flush=True)
+
+    def status(self):
+        line = f"status {self.fixture.service}"
+        return until("the status", 10, lambda: self.fixture.registry.json(line))
+
+    def state(self):
+        """Returns everything that the script can change."""
+        status = self.status()
+        analysis = status["deploy"] and status["deploy"]["analysis"]
+        return status["route"]["weights"], analysis, self.running_on(OLD), self.running_on(NEW)
+
+    def interrupt_if_changed(self):
+        if self.interrupt_unless and self.state() != self.interrupt_unless:
+            self.interrupt_unless = None
+            os.killpg(self.script.pid, signal.SIGKILL)
+
+    def launch(self, flags=""):
+        fixture = self.fixture
+        line = f"{flags} {self.options} hook {fixture.service} {OLD} {NEW}"
+        self.script = fixture.processes.start(
+            "replace-fleet",
+            [
+                ROOT / "deploy/replace-fleet",
+                *line.split(),
+                *self.machines,
+                "--",
+                *self.bake.split(),
+            ],
+            PATH=f"{fixture.processes.directory}:{os.environ['PATH']}",
+            TRIMTAB_ENDPOINTS=fixture.registry.endpoints,
+        )
+
+    def has_exited(self):
+        with self.lock:
+            if self.script.poll() is None:
+                self.interrupt_if_changed()
+            return self.script.poll() is not None
+
+    def wait(self):
+        until("the script exits", 20 * MINUTE, self.has_exited, interval=0.3)
+        require(not self.violations, "; ".join(self.violations))
+        return self.script.returncode
+
+    def run(self, flags="", expected=0):
+        self.launch(flags)
+        code = self.wait()
+        require(code == expected, f"`replace-fleet {flags}` exited with {code}, not {expected}")
+
+    def run_interrupted(self, flags="", stop_at=None):
+        """Kills the script after each change that it makes, and runs it again from the top."""
+        for runs in range(1, 100):
+            with self.lock:
+                self.interrupt_unless = self.state()
+                self.launch(flags)
+            code = self.wait()
+            with self.lock:
+                self.interrupt_unless = None
+            require(code in (0, -signal.SIGKILL), f"run {runs} exited with {code}")
+            if code == 0 or self.fixture.weights().get(NEW) == (stop_at or -1):
+                return runs
+        require(False, "the script isn't making progress")
+
+    def require_only(self, release):
+        weights, _, old, new = self.state()
+        require(weights == {release: ALL}, f"the weights are {weights}")
+        sizes = {OLD: len(old), NEW: len(new)}
+        require(sizes == {OLD: 0, NEW: 0, release: self.size}, f"the machines run {sizes}")
+
+    def require_rolled_back(self):
+        self.require_only(OLD)
+        self.run(expected=1)
+        self.require_only(OLD)
+
+
+def under_load(fixture, size=6, **options):
+    fleet = Fleet(fixture, size, **options)
+    # Without a spare, the remaining machines need the same headroom.
+    fixture.call(rate=int(RATE * fleet.serving))
+    time.sleep(BASELINE_SECONDS)
+    return fleet
+
+
+def require_no_failures(fixture, since=0):
+    require(fixture.failed == since, f"{fixture.failed - since} requests failed")
+
+
+def healthy(fixture, **options):
+    fleet = under_load(fixture, **options)
+
+    def has_exited_without_an_alarm():
+        kinds = [alarm["kind"] for alarm in fleet.status()["alarms"]]
+        require("too_few_instances" not in kinds, "a healthy deploy raised too_few_instances")
+        return fleet.has_exited()
+
+    fleet.launch()
+    until("the script exits", 20 * MINUTE, has_exited_without_an_alarm, interval=5.0)
+    require(fleet.wait() == 0, "the script failed")
+    fleet.require_only(NEW)
+    fleet.run("--back")
+    fleet.require_rolled_back()
+    require_no_failures(fixture)
+
+
+def interrupted(fixture):
+    fleet = under_load(fixture, size=4)
+    runs = fleet.run_interrupted()
+    fleet.require_only(NEW)
+    runs += fleet.run_interrupted("--back")
+    fleet.require_rolled_back()
+    require_no_failures(fixture)
+    return f"{runs} runs"
+
+
+def idle(fixture):
+    """Needs no verdict, so it's fast and doesn't depend on timing."""
+    fleet = Fleet(fixture, size=4, spares=0, bake=UNANALYZED_BAKE)
+    runs = fleet.run_interrupted(stop_at=6_666)
+    runs += fleet.run_interrupted("--back")
+    fleet.require_rolled_back()
+    return f"{runs} runs"
+
+
+def never_starts(fixture):
+    """Without a spare, going back has to refill a machine although no deploy was recorded."""
+    fleet = Fleet(fixture, size=3, spares=0)
+    fleet.stop(fleet.machines[0], OLD)
+    fleet.run("--back")
+    fleet.require_only(OLD)
+
+
+def wrong_machines(fixture):
+    """A misspelled machine looks like a spare, so the script must refuse to run."""
+    fleet = Fleet(fixture, size=3)
+    before = fleet.state()
+    fleet.machines[0] = "127.0.0.99"
+    fleet.run(expected=1)
+    require(fleet.state() == before, "the script changed the fleet")
+
+
+def torn_down(fixture):
+    """After a teardown, going back would be a new deploy that nothing analyzes."""
+    fleet = Fleet(fixture, size=2, bake=UNANALYZED_BAKE)
+    fleet.run()
+    fixture.cli(f"teardown {fixture.service} --replaced-by {NEW} --idle-for 1s")
+    fleet.run()
+    fleet.run("--back", expected=1)
+    fleet.require_only(NEW)
+
+
+def bad_from_the_start(fixture):
+    fleet = under_load(fixture)
+    fleet.inject("--fail 30%")
+    fleet.run(expected=ROLLED_BACK)
+    require(len(fleet.running_on(OLD)) == fleet.size, "an old instance was stopped")
+    fleet.run("--back")
+    fleet.require_rolled_back()
+
+
+def bad_at(machine, expected, fixture):
+    """Breaks the new release when it reaches its nth machine, and then goes back."""
+    fleet = under_load(fixture)
+    fleet.launch()
+    share = ALL * machine // fleet.size
+    until(f"{share / 100}%", 15 * MINUTE, lambda: fixture.weights().get(NEW) == share)
+    fleet.inject("--fail 30%")
+    code = fleet.wait()
+    require(code == expected, f"the script exited with {code}, not {expected}")
+    if expected == HELD:
+        require(fixture.weights()[NEW] == share, "the bake moved traffic to a shrunken release")
+
+    # From here on, a request can only fail because of how we go back.
+    fleet.inject("")
+    time.sleep(5)
+    failed = fixture.failed
+    fleet.run("--back")
+    fleet.require_rolled_back()
+    require_no_failures(fixture, since=failed)
+
+
+def overloaded(fixture):
+    """Shows that the other checks would notice the load that a halfway rollback causes."""
+    fleet = Fleet(fixture, size=3)
+    fixture.call(rate=int(RATE * 6))
+    until("requests fail", 3 * MINUTE, lambda: fixture.failed)
+    fleet.require_only(OLD)
+
+
+def promoted(fixture):
+    """Without traffic, every bake is held, and the script only continues once it's accepted."""
+    fleet = Fleet(fixture, size=2, bake="--for 1s --report-only")
+    for old_machines in (2, 1):
+        fleet.run(expected=HELD)
+        fleet.run(expected=HELD)
+        require(len(fleet.running_on(OLD)) == old_machines, "a held bake didn't stop the script")
+        fixture.cli(f"rollout promote {fixture.service} {NEW}")
+    fleet.run()
+    fleet.require_only(NEW)
+
+
+def lost_spare(fixture):
+    """Goes back from halfway with one machine fewer."""
+    fleet = Fleet(fixture, size=4, bake=UNANALYZED_BAKE)
+    fleet.run_interrupted(stop_at=5_000)
+    lost = fleet.running_on(NEW)[0]
+    fleet.running.pop(lost)[1].terminate()
+    fleet.machines.remove(lost)
+    until("the instance leaves", MINUTE, lambda: fleet.status()["totals"]["instances"] == 4)
+
+    fleet.options, fleet.serving = "--spares 0", 3
+    fleet.run("--back")
+    fleet.require_rolled_back()
+
+
+CHECKS = {
+    "fleet-quick-interrupted": idle,
+    "fleet-quick-never-starts": never_starts,
+    "fleet-quick-wrong-machines": wrong_machines,
+    "fleet-overloaded": overloaded,
+    "fleet-promoted": promoted,
+    "fleet-lost-spare": lost_spare,
+    "fleet-torn-down": torn_down,
+    "fleet-one-spare": healthy,
+    "fleet-no-spare": partial(healthy, spares=0),
+    "fleet-batches": partial(healthy, size=5, spares=2, batch=2),
+    "fleet-interrupted": interrupted,
+    "fleet-bad-at-1": bad_from_the_start,
+    "fleet-bad-at-2": partial(bad_at, 2, ROLLED_BACK),
+    "fleet-bad-at-4": partial(bad_at, 4, HELD),
+    "fleet-bad-at-6": partial(bad_at, 6, HELD),
+}
