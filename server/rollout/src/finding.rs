@@ -258,6 +258,8 @@ pub enum NoData {
         needed: f64,
     },
     NoSamples,
+    /// A sidecar registered some of the canary's instances.
+    NoRestartReports,
     NoInFlightReports,
     NoSizeReports,
     NoLatencyReports,

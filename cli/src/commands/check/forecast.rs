@@ -1,6 +1,7 @@
 //! Predicts which signals a rollout would analyze and how long it would take. Performs no I/O.
 
 use trimtab_proto::v1::{DescribeResponse, InspectMetricsResponse};
+use trimtab_registry::instance::SIDECAR_KEY;
 
 use crate::output::format::format_rate;
 
@@ -33,8 +34,13 @@ pub(super) fn describe(
     if !signals.contains(&"error-rate") {
         return None;
     }
+    let has_sidecars = status
+        .instances
+        .iter()
+        .any(|detail| detail.instance().metadata.contains_key(SIDECAR_KEY));
+    let restarts = if has_sidecars { ", but not" } else { " and" };
     let analyzed = format!(
-        "Canary analysis would cover {} and restarts",
+        "Canary analysis would cover {}{restarts} restarts",
         signals.join(", ")
     );
 

@@ -17,7 +17,7 @@ use crate::model::validation_error::Invalid;
 
 pub use crate::model::metadata::{
     METADATA_BYTES_MAX, METADATA_KEY_BYTES_MAX, METADATA_PAIRS_MAX, METADATA_VALUE_BYTES_MAX,
-    Metadata, Protocol,
+    Metadata, Protocol, SIDECAR_KEY,
 };
 
 /// Maximum instance capacity.

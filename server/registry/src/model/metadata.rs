@@ -17,6 +17,9 @@ pub const METADATA_VALUE_BYTES_MAX: usize = 512;
 /// Maximum combined length of all keys and values, in bytes.
 pub const METADATA_BYTES_MAX: usize = 4_096;
 
+/// The key that marks an instance as registered by a sidecar, which can't see the server restart.
+pub const SIDECAR_KEY: &str = "trimtab.sidecar";
+
 /// The key that declares an instance's HTTP version.
 const PROTOCOL_KEY: &str = "trimtab.protocol";
 

@@ -74,6 +74,9 @@ impl MessageFormatter<'_> {
                 "no responses were sampled. Sampling requires the client crate or Envoy, and \
                  starts once they have seen enough control responses",
             ),
+            NoData::NoRestartReports => {
+                format!("{canary} uses trimtab register, which can't see a server's restarts")
+            }
             NoData::NoInFlightReports => "callers don't report in-flight requests".into(),
             NoData::NoSizeReports => "only the client crate and Envoy report response sizes".into(),
             NoData::NoLatencyReports => String::from(

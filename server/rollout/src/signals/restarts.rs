@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use trimtab_proto::v1::MetricUnit;
+use trimtab_registry::instance::SIDECAR_KEY;
 use trimtab_registry::name::InstanceId;
 use trimtab_registry::rollout::Restart;
 use trimtab_registry::timestamp::Timestamp;
 
 use super::{Comparison, EVIDENCE_THRESHOLD};
 use crate::assessment::{Assessment, Classification, Context, metric};
-use crate::finding::Finding;
+use crate::finding::{Finding, NoData};
 use crate::interval::Interval;
 use crate::sides::{Side, Sides};
 use crate::step::{self, LONG_WINDOW, Phase};
@@ -52,10 +53,8 @@ impl Restarts {
             peak_instances: Sides::new(1, 1),
         }
     }
-}
 
-impl Comparison for Restarts {
-    fn record(&mut self, context: &Context<'_>, _: &Interval) -> Assessment {
+    fn compare(&mut self, context: &Context<'_>) -> Assessment {
         for side in Side::BOTH {
             let running = context.instances[side]
                 .iter()
@@ -121,6 +120,24 @@ impl Comparison for Restarts {
                 build_finding(context, &canary, control.len()),
             )
         }
+    }
+}
+
+impl Comparison for Restarts {
+    fn record(&mut self, context: &Context<'_>, _: &Interval) -> Assessment {
+        let assessment = self.compare(context);
+
+        // A sidecar only reveals the restarts that also kill it. Those can fail the canary, but
+        // their absence proves nothing.
+        let has_sidecars = context
+            .instances
+            .canary
+            .iter()
+            .any(|instance| instance.metadata().get(SIDECAR_KEY).is_some());
+        if has_sidecars && assessment.classification == Classification::Pass {
+            return Assessment::new(Classification::Skipped, NoData::NoRestartReports);
+        }
+        assessment
     }
 }
 

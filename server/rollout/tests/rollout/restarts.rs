@@ -2,7 +2,8 @@
 
 use trimtab_load::rate::Fault;
 use trimtab_proto::v1::SignalVerdict;
-use trimtab_registry::instance::DeclaredStatus;
+use trimtab_registry::instance::{DeclaredStatus, Metadata, SIDECAR_KEY};
+use trimtab_registry::rollout::Plan;
 use trimtab_rollout::finding::{Errors, Finding};
 
 use crate::findings::{all, finding};
@@ -43,6 +44,19 @@ fn crash_loop_is_rolled_back_with_its_count_and_exit_code() {
             ..
         }));
     }
+}
+
+#[test]
+fn verdict_has_no_data_for_restarts_behind_a_sidecar() {
+    let mut world = World::with_history(3, HEALTHY);
+    world.log.metadata = Metadata::new([(SIDECAR_KEY.into(), "true".into())].into()).unwrap();
+    world.log.register_group("s", "v2");
+    world.log.start(Plan::default());
+
+    let stage = world.run_to_verdict();
+    assert!(stage.starts_with("completed"), "{stage}");
+    assert_eq!(world.signal("restarts").verdict(), SignalVerdict::Skipped);
+    world.assert_message_contains("No data for restarts");
 }
 
 #[test]
