@@ -18,6 +18,7 @@ pub(crate) mod instance;
 pub(crate) mod link;
 pub(crate) mod man;
 pub(crate) mod policy;
+#[cfg(unix)]
 pub(crate) mod register;
 pub(crate) mod reroute;
 pub(crate) mod resolve;

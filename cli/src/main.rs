@@ -35,14 +35,14 @@ use mimalloc::MiMalloc;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::args::GlobalArgs;
-#[cfg(unix)]
-use crate::commands::run as run_command;
 use crate::commands::wait as wait_command;
 use crate::commands::{
     auth, canary, cert, check, cluster, completions, console, demo, forget, history, instance,
-    link, man, policy, register, reroute, resolve, rollback, rollout, rules, serve, services,
-    shift, snapshot, source, status, switch, teardown, watch, xds,
+    link, man, policy, reroute, resolve, rollback, rollout, rules, serve, services, shift,
+    snapshot, source, status, switch, teardown, watch, xds,
 };
+#[cfg(unix)]
+use crate::commands::{register, run as run_command};
 use crate::context::Context;
 use crate::error::{CliError, EXIT_CODES_HELP};
 use crate::output::{Output, heartbeat, queue};
@@ -85,7 +85,8 @@ enum Command {
     /// Stream changes to a service as callers see them
     #[command(after_help = watch::EXAMPLES)]
     Watch(watch::WatchArgs),
-    /// Register an instance until Ctrl-C, for testing
+    /// Register and health-check a server that's started separately
+    #[cfg(unix)]
     #[command(after_help = register::EXAMPLES)]
     Register(register::RegisterArgs),
     /// Run an application and register it as an instance
@@ -182,11 +183,10 @@ impl Command {
             | Self::Completions(_)
             | Self::Man(_)
             | Self::ExitCodes
-            | Self::Register(_)
             | Self::Link(_)
             | Self::Xds(_) => false,
             #[cfg(unix)]
-            Self::Run(_) => false,
+            Self::Register(_) | Self::Run(_) => false,
             Self::Snapshot(args) => args.uses_registry(),
             _ => true,
         }
@@ -252,7 +252,8 @@ async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliErr
         Command::Services => services::run(&context()?).await,
         Command::Resolve(args) => resolve::run(args, &context()?).await,
         Command::Watch(args) => watch::run(args, &context()?).await,
-        Command::Register(args) => register::run(args, &cli.global, output).await,
+        #[cfg(unix)]
+        Command::Register(args) => return register::run(args, &cli.global, output).await,
         #[cfg(unix)]
         Command::Run(args) => return run_command::run(args, &cli.global, output).await,
         Command::Wait(args) => wait_command::run(args, &context()?).await,

@@ -72,10 +72,6 @@ impl Output {
         }
     }
 
-    pub(crate) fn format(self) -> Format {
-        self.format
-    }
-
     pub(crate) fn is_json(self) -> bool {
         self.format == Format::Json
     }

@@ -85,8 +85,8 @@ impl RegistrationArgs {
     /// # Errors
     /// Returns the first invalid flag, with its value and the rule that it violates.
     pub(crate) fn check(&self, service: &str, group: &str) -> Result<(), InvalidFlag> {
-        check_service("--service", service)?;
-        check_name("--group", group, NAME_BYTES_MAX)?;
+        check_service("service", service)?;
+        check_name("group", group, NAME_BYTES_MAX)?;
 
         // An ID containing a colon is an address, which is exempt from the naming rules.
         if let Some(id) = &self.id

@@ -47,7 +47,7 @@ pub(crate) fn replica_shutdown_requested() -> io::Result<impl Future<Output = ()
 
 /// Resolves on SIGHUP, unless the process was started with the signal ignored, as `nohup` does.
 #[cfg(target_os = "linux")]
-fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
+pub(crate) fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
     let hangup = if is_hangup_ignored() == Some(false) {
         Some(signal(SignalKind::hangup())?)
     } else {
@@ -76,7 +76,7 @@ fn is_hangup_ignored() -> Option<bool> {
 /// Never resolves, because SIGHUP isn't handled outside Linux. A handler would override `nohup`,
 /// and without `/proc` there is no way to tell whether `nohup` is in use.
 #[cfg(not(target_os = "linux"))]
-fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
+pub(crate) fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
     Ok(std::future::pending())
 }
 

@@ -154,7 +154,15 @@ fn losing_half_of_the_only_group_raises_alarm() {
     let registry = start_registry();
     let register = |id: &'static str, address: &'static str| {
         let register = [
-            "register", "catalog", "v41", address, "--id", id, "--ttl", "3s",
+            "register",
+            "catalog",
+            "v41",
+            address,
+            "--check=none",
+            "--id",
+            id,
+            "--ttl",
+            "3s",
         ];
         start(&registry, &register)
     };

@@ -113,7 +113,9 @@ fn start_replicas() -> (Registry, [Replica; 3]) {
 
 fn register(instance: &Instance, endpoint: &str) -> Process {
     let (group, address) = (&instance.group, instance.address());
-    let line = format!("register catalog {group} {address} --ttl {TTL} --endpoints {endpoint}");
+    let line = format!(
+        "register catalog {group} {address} --check=none --ttl {TTL} --endpoints {endpoint}"
+    );
     let registered = start(&Vec::from_iter(line.split(' ')));
     registered.line();
     registered

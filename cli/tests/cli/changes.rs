@@ -464,7 +464,7 @@ fn drain_survives_restart_until_it_expires() {
     let (registry, _registered) = registry();
     let address = "127.0.0.1:9";
     let register = || {
-        let held = registry.start_command(&["register", "catalog", "v41", address]);
+        let held = registry.start_command(&["register", "catalog", "v41", address, "--check=none"]);
         assert!(held.line().starts_with(address));
         held
     };

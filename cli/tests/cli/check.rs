@@ -43,7 +43,14 @@ fn check_scrapes_every_release() {
     let readable = registry.port(1, "http").to_owned();
     let unreadable = unused_address().to_string();
     let _instances = [("v1", &readable), ("v2", &unreadable)].map(|(group, address)| {
-        let register = ["register", "catalog", group, address, "--metrics=/metrics"];
+        let register = [
+            "register",
+            "catalog",
+            group,
+            address,
+            "--check=none",
+            "--metrics=/metrics",
+        ];
         let instance = registry.start_command(&register);
         instance.line();
         instance

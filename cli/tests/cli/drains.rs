@@ -47,7 +47,15 @@ fn drain_ends_when_its_id_registers_in_another_group() {
 fn drained_process_logs_drain_even_after_restart() {
     let registry = start_registry();
     let log = registry.temp_path("instance.log");
-    let register = ["register", "catalog", "v1", "127.0.0.1:9041", "--id", "a"];
+    let register = [
+        "register",
+        "catalog",
+        "v1",
+        "127.0.0.1:9041",
+        "--check=none",
+        "--id",
+        "a",
+    ];
     let first = start(&registry, &register, &log);
     first.line();
     registry.json(&["instance", "drain", "catalog", "a", "--force"]);

@@ -70,7 +70,10 @@ fn replica_with_blocked_output_accepts_changes_and_exits_cleanly() {
     let (_reader, writer) = full_socket();
     writer.set_nonblocking(false).unwrap();
     let replica = Replica::start(OwnedFd::from(writer));
-    let mut register = user_command(TRIMTAB, &["register", "cart", "v1", "127.0.0.1:9"]);
+    let mut register = user_command(
+        TRIMTAB,
+        &["register", "cart", "v1", "127.0.0.1:9", "--check=none"],
+    );
     register.args(["--endpoints", &replica.endpoint]);
     let register = Process::start_with_lines("register", register);
     assert!(register.line().contains("is registered"));
@@ -114,8 +117,18 @@ fn replica_logs_sighup_and_continues() {
 fn register_deregisters_on_sighup_unless_it_runs_under_nohup() {
     let registry = start_registry();
     let start = |wrapper, flag, address| {
-        let mut command =
-            user_command(wrapper, &[flag, TRIMTAB, "register", "cart", "v1", address]);
+        let mut command = user_command(
+            wrapper,
+            &[
+                flag,
+                TRIMTAB,
+                "register",
+                "cart",
+                "v1",
+                address,
+                "--check=none",
+            ],
+        );
         command.args(["--ttl", "10m", "--endpoints", &registry.endpoints()]);
         let process = Process::start_with_lines("register", command);
         process.line();

@@ -97,7 +97,7 @@ fn every_command_gives_up_after_its_timeout() {
     let endpoint = unresponsive.local_addr().unwrap().to_string();
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("registry.snap");
-    let commands: [&[&str]; 21] = [
+    let commands: [&[&str]; 20] = [
         &["status"],
         &["status", "catalog"],
         &["services"],
@@ -118,7 +118,6 @@ fn every_command_gives_up_after_its_timeout() {
         &["cluster", "remove", "2"],
         &["cluster", "transfer"],
         &["snapshot", "save", file.to_str().unwrap()],
-        &["register", "catalog", "v41", "127.0.0.1:1"],
     ];
     let limits = ["--timeout", "1s", "--output=json", "--endpoints", &endpoint];
     let started = Instant::now();
@@ -130,8 +129,8 @@ fn every_command_gives_up_after_its_timeout() {
         (command, process, log)
     });
     for (command, mut process, log) in held {
-        // These commands send the change as their first request, so it may have been applied.
-        let may_be_applied = matches!(command, ["cluster", "transfer"] | ["register", ..]);
+        // This command sends the change as its first request, so it may have been applied.
+        let may_be_applied = matches!(command, ["cluster", "transfer"]);
         let reason = if may_be_applied {
             "outcome_unknown"
         } else {

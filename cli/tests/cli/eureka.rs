@@ -204,6 +204,7 @@ fn plaintext_client_is_limited_to_allowed_services_and_plaintext_instances() {
                 service,
                 "v1",
                 at,
+                "--check=none",
                 "--id=host_7",
                 &tls(&format!("service/{service}")),
                 &endpoints,

@@ -22,7 +22,7 @@ pub(crate) fn register(registry: &Registry, ids: &[u64], addresses: [&str; 2]) -
     let endpoints = registry.endpoints_for(ids);
     let instances = [("v41", addresses[0]), ("v42", addresses[1])];
     let held = instances.map(|(group, address)| {
-        let register = ["register", "catalog", group, address];
+        let register = ["register", "catalog", group, address, "--check=none"];
         let held = start(&[&register[..], &["--endpoints", &endpoints]].concat());
         held.line();
         held

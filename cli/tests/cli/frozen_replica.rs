@@ -36,6 +36,7 @@ fn live_instances_survive_replica_freeze() {
             "catalog",
             "v1",
             "127.0.0.1:1",
+            "--check=none",
             "--id",
             id,
             "--ttl",

@@ -66,7 +66,15 @@ fn resumed_follower_does_not_reapply_reverted_changes() {
         ("v42", "b1", "127.0.0.1:9002"),
     ];
     let _instances = instances.map(|(group, id, address)| {
-        let register = ["register", "catalog", group, address, "--id", id];
+        let register = [
+            "register",
+            "catalog",
+            group,
+            address,
+            "--check=none",
+            "--id",
+            id,
+        ];
         let held = start(&[&register[..], &["--endpoints", &all]].concat());
         assert!(held.line().contains(id));
         held

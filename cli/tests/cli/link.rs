@@ -58,7 +58,7 @@ fn remote_group_imports_control_and_cannot_be_given_weight() {
         "shift cart v2=50 link.west=50",
         "rollout start cart link.west",
         "teardown cart link.west --force",
-        "register cart link.east 127.0.0.1:9",
+        "register cart link.east 127.0.0.1:9 --check=none",
     ] {
         let rejected = east.run(&Vec::from_iter(line.split(' ')));
         assert_eq!(rejected.code, Some(1), "{line}: {}", rejected.stderr);

@@ -16,7 +16,13 @@ const GROUP: &str = "1.4.0-SNAPSHOT";
 fn names_preserve_case_and_lookups_ignore_it() {
     let registry = Harness::replicas(1).ports(&["dns"]).spawn(TRIMTAB);
     let id = format!("Pod-{}", "x".repeat(249));
-    let register = ["register", "catalog", GROUP, "127.0.0.1:9041"];
+    let register = [
+        "register",
+        "catalog",
+        GROUP,
+        "127.0.0.1:9041",
+        "--check=none",
+    ];
     let flags = ["--id", &id, "--zone", "AZ1"];
     let instance = registry.start_command(&[&register[..], &flags].concat());
     instance.line();
@@ -41,7 +47,13 @@ fn names_preserve_case_and_lookups_ignore_it() {
         let _picker = client.service(by_name).connect_picker().await.unwrap();
     });
 
-    let other = registry.run(&["register", "catalog", "1.4.0-snapshot", "127.0.0.1:9042"]);
+    let other = registry.run(&[
+        "register",
+        "catalog",
+        "1.4.0-snapshot",
+        "127.0.0.1:9042",
+        "--check=none",
+    ]);
     assert_eq!(other.code, Some(2), "{}", other.stderr);
     assert!(other.stderr.contains(GROUP), "{}", other.stderr);
 }

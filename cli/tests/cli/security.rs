@@ -1,12 +1,14 @@
 //! Tests certificate management, authentication and authorization.
 
-use std::fs::Permissions;
+use std::fs::{File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use trimtab_tests::certificates::Certificates;
+use trimtab_tests::eventually::wait_until;
 use trimtab_tests::harness::Harness;
+use trimtab_tests::process::Process;
 use trimtab_tests::registry::Registry;
 
 use crate::process::{TRIMTAB, run, trimtab};
@@ -87,14 +89,21 @@ fn roles_are_enforced_and_denials_are_explained() {
             rejected.stderr
         );
     }
-    let other = ["register", "cart", "v1", "127.0.0.1:1", "--timeout", "5s"];
-    let rejected = registry.run_as("service/catalog", &other);
-    assert_eq!(rejected.code, Some(1), "{}", rejected.stderr);
-    assert!(
-        rejected.stderr.contains("instances of catalog, not cart"),
-        "{}",
-        rejected.stderr
-    );
+
+    // A denied instance keeps retrying, since its certificate may be replaced.
+    let log = registry.temp_path("instance.log");
+    let mut other = trimtab(&["register", "cart", "v1", "127.0.0.1:1", "--check=none"]);
+    other.args(["--endpoints", &registry.endpoints(), "--tls"]);
+    other.arg(registry.certificates().dir_for("service/catalog"));
+    other.stderr(File::create(&log).unwrap());
+    let other = Process::start_with_lines_and_stderr("register", other);
+    wait_until("the denial", || {
+        let logged = std::fs::read_to_string(&log).unwrap();
+        logged
+            .contains("instances of catalog, not cart")
+            .then_some(())
+    });
+    drop(other);
 
     let revoke = ["auth", "revoke", "service/catalgo"];
     let misspelled = registry.run(&revoke);

@@ -82,7 +82,15 @@ fn clients_behind_load_balancer_fail_over_from_partitioned_replica() {
     let instances = ["v1", "v2"].map(|group| Instance::start(group, group));
     let _registered = instances.each_ref().map(|instance| {
         let (group, address) = (&instance.group, instance.address());
-        let held = registry.start_command(&["register", "catalog", group, &address, "--id", group]);
+        let held = registry.start_command(&[
+            "register",
+            "catalog",
+            group,
+            &address,
+            "--check=none",
+            "--id",
+            group,
+        ]);
         assert!(held.line().contains(group));
         held
     });
@@ -108,7 +116,7 @@ fn clients_behind_load_balancer_fail_over_from_partitioned_replica() {
     while !watch.line().contains("v1 100%") {}
 
     let address = unused_address().to_string();
-    let _v3 = registry.start_command(&["register", "catalog", "v3", &address]);
+    let _v3 = registry.start_command(&["register", "catalog", "v3", &address, "--check=none"]);
     assert!(waits.line().contains("1 ready"));
 
     // Check that the keepalive streams failed over too. Query the leader directly, because
@@ -132,7 +140,7 @@ fn clients_behind_load_balancer_fail_over_from_partitioned_replica() {
 fn commands_warn_when_their_only_replica_is_partitioned() {
     let mut registry = LoadBalancedCluster::start();
     let address = unused_address().to_string();
-    let held = registry.start_command(&["register", "catalog", "v1", &address]);
+    let held = registry.start_command(&["register", "catalog", "v1", &address, "--check=none"]);
     held.line();
     registry.links.remove(registry.follower);
     let commands: [&[&str]; 6] = [

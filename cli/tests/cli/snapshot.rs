@@ -158,7 +158,15 @@ fn services_released_since_the_backup_are_listed_and_rerouted() {
     let register = |service: &str, group: &str, port: u16| {
         let (id, address) = (format!("{service}-{group}"), format!("127.0.0.1:{port}"));
         let arguments = [
-            "register", service, group, &address, "--id", &id, "--ttl", "5s",
+            "register",
+            service,
+            group,
+            &address,
+            "--check=none",
+            "--id",
+            &id,
+            "--ttl",
+            "5s",
         ];
         let held = registry.start_command(&arguments);
         assert!(held.line().contains(&id));

@@ -79,7 +79,7 @@ fn span<'a>(event: &'a Value, name: &str) -> Option<&'a Value> {
 #[test]
 fn follows_a_watch_and_its_connection() {
     let replica = Replica::start("json");
-    let _v1 = replica.command("register catalog v1 127.0.0.1:9001 --id a");
+    let _v1 = replica.command("register catalog v1 127.0.0.1:9001 --check=none --id a");
     drop(replica.command("watch catalog"));
 
     let event = replica.event("subscribed", |e| e["fields"]["service"] == "catalog");
@@ -97,8 +97,8 @@ fn follows_a_watch_and_its_connection() {
 #[test]
 fn follows_a_rollout_to_its_proposal() {
     let replica = Replica::start("json");
-    let _v1 = replica.command("register catalog v1 127.0.0.1:9001 --id a");
-    let _v2 = replica.command("register catalog v2 127.0.0.1:9002 --id b");
+    let _v1 = replica.command("register catalog v1 127.0.0.1:9001 --check=none --id a");
+    let _v2 = replica.command("register catalog v2 127.0.0.1:9002 --check=none --id b");
     let _rollout = replica.command(
         "rollout start catalog v2 --steps 10%,50% --step-time 1s --bake 1s --if-no-data continue",
     );

@@ -43,7 +43,15 @@ fn diverged_replica_stops_and_logs_working_recovery_steps() {
     let endpoints = registry.endpoints();
     let _instances =
         [("v1", "127.0.0.1:9001"), ("v2", "127.0.0.1:9002")].map(|(group, address)| {
-            let register = ["register", "catalog", group, address, "--ttl", "10m"];
+            let register = [
+                "register",
+                "catalog",
+                group,
+                address,
+                "--check=none",
+                "--ttl",
+                "10m",
+            ];
             let mut instance = start(&[&register[..], &["--endpoints", &endpoints]].concat());
             instance.line();
             instance.kill();

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 use tokio::time::timeout;
 use trimtab_proto::v1::InstanceStatus;
-use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
+use trimtab_tests::eventually::WAIT_TIMEOUT;
 
 use crate::fixture::{Fixture, SERVICE};
 use crate::supervisor::trimtab;
@@ -53,21 +53,20 @@ async fn register_deregisters_on_sigterm_while_stdout_blocks() {
     let (stdout, _reader) = full_socket();
     let mut command = trimtab();
     command
-        .args(["register", SERVICE, "v1", &fixture.address, "--ttl", "10m"])
+        .args([
+            "register",
+            SERVICE,
+            "v1",
+            &fixture.address,
+            "--check=none",
+            "--ttl",
+            "10m",
+        ])
         .args(["--endpoints", &fixture.cluster.endpoints()])
         .stderr(stdout.try_clone().unwrap())
         .stdout(stdout);
     let mut child = command.spawn().unwrap();
     fixture.wait_for_status(InstanceStatus::Ready).await;
-    // The command only installs its signal handlers once the registration response arrives.
-    let status = format!("/proc/{}/status", child.id().unwrap());
-    let caught = async || {
-        let status = std::fs::read_to_string(&status).unwrap();
-        let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
-        u64::from_str_radix(mask.unwrap().trim(), 16).unwrap()
-    };
-    let term = 1 << (Signal::TERM.as_raw() - 1);
-    eventually("a SIGTERM handler", caught, |mask| mask & term != 0).await;
     terminate(&child);
     let status = timeout(WAIT_TIMEOUT, child.wait()).await.unwrap().unwrap();
     assert_eq!(status.code(), Some(0));

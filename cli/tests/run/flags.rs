@@ -51,6 +51,7 @@ async fn invalid_flag_is_reported_before_application_starts() {
         ("--port 0", "port 0"),
         ("--address web-1", "--address"),
         ("--port 80 --check ftp://a/", "--check"),
+        ("--port 80 --check none", "--check"),
         ("--port 80 --capacity 0", "--capacity"),
         ("--port 80 --ttl 11m", "--ttl"),
         ("--port 80 --id a/b", "--id"),

@@ -1,4 +1,4 @@
-//! End-to-end tests for `trimtab run`, with real processes, signals and a registry.
+//! End-to-end tests for `trimtab run` and `register`, with real processes, signals and a registry.
 
 #![allow(
     clippy::unwrap_used,
@@ -17,6 +17,7 @@ mod mid_tier;
 mod registry_unavailable;
 mod requests_in_flight;
 mod shutdown;
+mod sidecar;
 mod streams;
 mod supervisor;
 mod test_program;

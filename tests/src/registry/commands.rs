@@ -101,9 +101,17 @@ impl Registry {
         Process::start_with_lines(&arguments.join(" "), self.command(&self.ids(), arguments))
     }
 
-    /// Registers an instance with `trimtab register`, which keeps the lease alive until it exits.
+    /// Keeps an instance registered and ready, even with no server, until the process exits.
     pub fn register(&self, service: &str, group: &str, id: &str, address: &str) -> Process {
-        let held = self.start_command(&["register", service, group, address, "--id", id]);
+        let held = self.start_command(&[
+            "register",
+            service,
+            group,
+            address,
+            "--check=none",
+            "--id",
+            id,
+        ]);
         let line = held.line();
         assert!(line.contains(id), "{line}");
         held

@@ -35,7 +35,15 @@ before(async () => {
     HTML,
     '--no-wait',
   );
-  registry.background('register', 'pay', 'v3', '127.0.0.1:9', '--metadata', `note=${HTML}`);
+  registry.background(
+    'register',
+    'pay',
+    'v3',
+    '127.0.0.1:9',
+    '--check=none',
+    '--metadata',
+    `note=${HTML}`,
+  );
   await registry.cli('wait', 'pay', 'v3');
   caller = await registry.caller('pay', '--name', HTML);
 });

@@ -94,6 +94,7 @@ describe('a Prometheus with the example configuration', () => {
       'cart',
       'v7',
       '127.0.0.1:2',
+      '--check=none',
       '--zone',
       'a',
       '--metadata',

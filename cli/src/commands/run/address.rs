@@ -19,7 +19,7 @@ pub(crate) enum AddressError {
     InvalidHost { host: String },
     #[error("callers cannot connect to {host}; use this machine's address")]
     Unspecified { host: String },
-    #[error("--address {text:?} is not HOST:PORT")]
+    #[error("{text:?} is not HOST:PORT")]
     Syntax { text: String },
 }
 
@@ -91,8 +91,7 @@ impl Address {
         }
 
         Some(format!(
-            "callers on other machines cannot reach {self}; set --host or --address to a \
-             routable address"
+            "callers on other machines cannot reach {self}; use a routable address"
         ))
     }
 }

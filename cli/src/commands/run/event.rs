@@ -19,7 +19,8 @@ pub(crate) struct SupervisorConfig {
     pub(crate) thresholds: Thresholds,
     pub(crate) drain_timeout: Duration,
     pub(crate) drain_delay: Duration,
-    pub(crate) stop_timeout: Duration,
+    /// How long the child may take to exit, or `None` for a sidecar, which has no child.
+    pub(crate) stop_timeout: Option<Duration>,
 }
 
 #[derive(Debug, Clone)]

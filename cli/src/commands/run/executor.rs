@@ -1,9 +1,9 @@
 //! The supervisor's event loop, which handles processes, signals, health checks and timers.
 
 use std::collections::VecDeque;
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use std::{io, iter};
 
 use rustix::process::Signal;
 use rustix_libc_wrappers::process::SignalExt;
@@ -24,6 +24,7 @@ use crate::commands::run::process::{Process, Program};
 use crate::commands::run::registration::RegistrationTask;
 use crate::commands::run::supervisor::Supervisor;
 use crate::commands::run::termination::Termination;
+use crate::signals::terminal_closed;
 
 /// Signals that aren't forwarded to the child.
 ///
@@ -66,30 +67,27 @@ const EVENTS_QUEUED_MAX: usize = 8;
 /// group's last process may not be the supervisor's direct child, in which case no SIGCHLD arrives.
 const REAP_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Everything needed to run and register the child.
+/// Everything needed to run and register an instance.
 pub(crate) struct Plan {
-    pub(crate) program: Program,
+    /// The child to start, or `None` for a sidecar.
+    pub(crate) program: Option<Program>,
     pub(crate) address: Address,
     pub(crate) instance: RegistrationBuilder,
     pub(crate) client: Client,
-    pub(crate) check: Check,
-    /// Extra check that verifies the child's certificate when `check` doesn't use TLS.
-    pub(crate) handshake: Option<Check>,
+    /// Health checks that must all pass for the instance to be ready, starting with `--check`.
+    pub(crate) checks: Vec<Check>,
     pub(crate) check_timeout: Duration,
-    pub(crate) stop_signal: Signal,
     pub(crate) config: SupervisorConfig,
     pub(crate) log: Log,
 }
 
 /// Drives the [`Supervisor`] and owns the resources that its effects act on.
 struct Executor {
-    program: Program,
+    program: Option<Program>,
     address: Address,
     client: Client,
-    /// Health checks that must all pass for the child to be ready.
     checks: Arc<[Check]>,
     check_timeout: Duration,
-    stop_signal: Signal,
     log: Log,
     supervisor: Supervisor,
     started_at: Instant,
@@ -102,7 +100,7 @@ struct Executor {
     termination: Option<Termination>,
 }
 
-/// Supervises the child until it exits or the instance's group is torn down.
+/// Supervises the instance until it's told to stop, its child exits or its group is torn down.
 ///
 /// Must be awaited on the main thread, because the child is killed if the spawning thread exits.
 ///
@@ -113,19 +111,32 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut child_exits = signal(SignalKind::child())?;
-    let mut forwarded = listen_for_forwarded_signals()?;
 
     let (events_tx, mut events_rx) = mpsc::channel(EVENTS_QUEUED_MAX);
     let (results_tx, mut results_rx) = mpsc::channel(1);
     let (status, desired) = watch::channel(DesiredStatus::Absent);
 
-    let port = Port::probe(&plan.address.to_string(), plan.check_timeout).await;
-    if port == Port::Proxied {
-        plan.check.expect_proxy();
+    let (signals_tx, mut forwarded) = mpsc::channel(SIGNALS_QUEUED_MAX);
+    if plan.program.is_some() {
+        listen_for_forwarded_signals(&signals_tx)?;
+    } else {
+        stop_on_hangup(results_tx.clone())?;
     }
-    // Refuse to start if another process on this port already passes the health check. The instance
-    // would otherwise become ready, and its traffic would reach that other process.
-    if port == Port::Open && plan.check.probe(plan.check_timeout).await.is_ok() {
+
+    let mut port = Port::Closed;
+    if let Some(check) = plan.checks.first_mut() {
+        port = Port::probe(&plan.address.to_string(), plan.check_timeout).await;
+        if port == Port::Proxied {
+            check.expect_proxy();
+        }
+    }
+    // Don't start a child if another process on this port already passes the health check. The
+    // instance would otherwise become ready, and its traffic would reach that other process.
+    if port == Port::Open
+        && plan.program.is_some()
+        && let Some(check) = plan.checks.first()
+        && check.probe(plan.check_timeout).await.is_ok()
+    {
         let reason =
             "the address is in use by another process that already passes the health check"
                 .to_owned();
@@ -147,9 +158,8 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
         program: plan.program,
         address: plan.address,
         client: plan.client,
-        checks: iter::once(plan.check).chain(plan.handshake).collect(),
+        checks: plan.checks.into(),
         check_timeout: plan.check_timeout,
-        stop_signal: plan.stop_signal,
         log: plan.log,
         supervisor: Supervisor::new(config),
         started_at: Instant::now(),
@@ -184,8 +194,7 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
 }
 
 /// Installs handlers for all forwarded signals and merges them into one channel.
-fn listen_for_forwarded_signals() -> io::Result<mpsc::Receiver<Signal>> {
-    let (sender, receiver) = mpsc::channel(SIGNALS_QUEUED_MAX);
+fn listen_for_forwarded_signals(sender: &mpsc::Sender<Signal>) -> io::Result<()> {
     let all_signals = (1..=SIGNAL_NUMBER_MAX).filter_map(Signal::from_raw);
     for forwarded in all_signals.filter(|signal| !NOT_FORWARDED.contains(signal)) {
         let mut signals: Signals = signal(SignalKind::from_raw(forwarded.as_raw()))?;
@@ -198,7 +207,17 @@ fn listen_for_forwarded_signals() -> io::Result<mpsc::Receiver<Signal>> {
             }
         });
     }
-    Ok(receiver)
+    Ok(())
+}
+
+/// Treats a closed terminal like SIGTERM, since a sidecar has no child to forward SIGHUP to.
+fn stop_on_hangup(inputs: mpsc::Sender<Input>) -> io::Result<()> {
+    let closed = terminal_closed()?;
+    tokio::spawn(async move {
+        closed.await;
+        let _ = inputs.send(Input::StopRequested).await;
+    });
+    Ok(())
 }
 
 /// Runs `checks` in order, stopping at the first failure. Sends [`Input::CertificateServed`] for
@@ -237,7 +256,7 @@ impl Executor {
     /// result.
     fn execute(&mut self, effect: Effect) -> Option<Input> {
         match effect {
-            Effect::Start => return Some(self.start()),
+            Effect::Start => return self.start(),
             Effect::Check => self.spawn_health_check(),
             Effect::CountConnections(delay) => self.spawn_connection_count(delay),
             Effect::ReportCertificate(expires_at) => {
@@ -246,7 +265,7 @@ impl Executor {
             Effect::SetStatus(status) => {
                 self.status.send_replace(status);
             }
-            Effect::Stop => self.process.as_mut()?.stop(self.stop_signal),
+            Effect::Stop => self.process.as_mut()?.stop(),
             Effect::Kill => self.process.as_mut()?.kill(),
             Effect::Log(event) => self.log.write(&event),
             Effect::Terminate(termination) => self.termination = Some(termination),
@@ -254,11 +273,12 @@ impl Executor {
         None
     }
 
-    fn start(&mut self) -> Input {
-        match self.program.start() {
+    fn start(&mut self) -> Option<Input> {
+        let started = self.program.as_ref()?.start();
+        Some(match started {
             Ok(process) => Input::Started(self.process.insert(process).id()),
             Err(error) => Input::StartFailed(error.to_string()),
-        }
+        })
     }
 
     fn spawn_health_check(&mut self) {
@@ -280,10 +300,17 @@ impl Executor {
     fn spawn_connection_count(&mut self, delay: Duration) {
         let address = self.address.to_string();
         let port = self.address.port();
+        let is_sidecar = self.program.is_none();
+        let timeout = self.check_timeout;
         let results_tx = self.results_tx.clone();
         let task = tokio::spawn(async move {
             sleep(delay).await;
-            let result = connections::count(&address, port).await;
+            let mut result = connections::count(&address, port).await;
+            // A sidecar isn't told when its server exits, after which no requests are in flight.
+            if is_sidecar && result.is_err() && Port::probe(&address, timeout).await == Port::Closed
+            {
+                result = Ok(0);
+            }
             let result = result.map_err(|error| error.to_string());
             let _ = results_tx.send(Input::ConnectionsCounted(result)).await;
         });

@@ -9,29 +9,34 @@ use crate::output::Output;
 #[derive(Debug)]
 pub(crate) struct Log {
     pub(crate) output: Output,
+    pub(crate) is_sidecar: bool,
     pub(crate) service: String,
     pub(crate) group: String,
     pub(crate) id: String,
     pub(crate) address: String,
-    pub(crate) check: String,
+    /// The health check, or `None` with `--check none`.
+    pub(crate) check: Option<String>,
 }
 
 impl Log {
     pub(crate) fn write(&self, event: &LogEvent) {
         let Self {
             output,
+            is_sidecar,
             service,
             group,
             id,
             address,
             check,
         } = self;
-        let message = match event {
-            LogEvent::Registered => format!("registered at {address}"),
-            LogEvent::Started { .. } => {
+        let message = match (event, check) {
+            (LogEvent::Registered, _) if *is_sidecar => return self.print_result(),
+            (LogEvent::Registered, _) => format!("registered at {address}"),
+            (LogEvent::Started { .. }, Some(check)) => {
                 format!("{event}; waiting for health check: {check}")
             }
-            event => event.to_string(),
+            (LogEvent::CheckPassed { .. }, None) => return,
+            _ => event.to_string(),
         };
 
         if output.is_json() {
@@ -44,7 +49,25 @@ impl Log {
             });
             output.event(&line.to_string());
         } else {
-            output.event(&format!("trimtab run {service} {group} {id}: {message}"));
+            let command = if *is_sidecar { "register" } else { "run" };
+            output.event(&format!(
+                "trimtab {command} {service} {group} {id}: {message}"
+            ));
         }
+    }
+
+    /// Prints the registration to stdout, which a sidecar doesn't share with a child.
+    fn print_result(&self) {
+        let Self {
+            service,
+            group,
+            id,
+            address,
+            ..
+        } = self;
+        let result = json!({"service": service, "group": group, "id": id, "address": address});
+        let text = format!("{id} of {service} {group} is registered at {address}\n");
+        // A closed stdout is no reason to take the server out of rotation.
+        let _ = self.output.line(&result, |_| text);
     }
 }

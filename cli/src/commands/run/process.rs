@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use rustix::fs::{Access, access};
 use rustix::process::{
@@ -16,7 +17,7 @@ use rustix::process::{
 use crate::commands::run::termination::ChildExit;
 use crate::error::{CliError, ErrorReason};
 
-/// A resolved executable with its arguments and environment.
+/// A resolved executable with its arguments and environment, and how to stop it.
 #[derive(Debug)]
 pub(crate) struct Program {
     path: PathBuf,
@@ -24,6 +25,9 @@ pub(crate) struct Program {
     name: OsString,
     arguments: Vec<OsString>,
     environment: Vec<(&'static str, String)>,
+    stop_signal: Signal,
+    /// How long the process group may take to exit after the stop signal.
+    pub(crate) stop_timeout: Duration,
 }
 
 /// The running child and its process group.
@@ -33,6 +37,7 @@ pub(crate) struct Program {
 #[derive(Debug)]
 pub(crate) struct Process {
     id: Pid,
+    stop_signal: Signal,
     /// The direct child's exit status, or `None` while it's running.
     exit: Option<ChildExit>,
     /// Whether the group has been sent the stop signal and is still within its grace period.
@@ -49,6 +54,8 @@ impl Program {
     pub(crate) fn find(
         command: &[OsString],
         environment: Vec<(&'static str, String)>,
+        stop_signal: Signal,
+        stop_timeout: Duration,
     ) -> Result<Self, CliError> {
         let Some((name, arguments)) = command.split_first() else {
             return Err(CliError::new(
@@ -61,6 +68,8 @@ impl Program {
             name: name.clone(),
             arguments: arguments.to_vec(),
             environment,
+            stop_signal,
+            stop_timeout,
         })
     }
 
@@ -88,6 +97,7 @@ impl Program {
             .ok_or_else(|| io::Error::other("the spawned process has no valid PID"))?;
         Ok(Process {
             id,
+            stop_signal: self.stop_signal,
             exit: None,
             is_stopping: false,
         })
@@ -158,9 +168,9 @@ impl Process {
 
     /// Sends the stop signal to the whole process group, because wrappers such as shells and `npm`
     /// don't forward it.
-    pub(crate) fn stop(&mut self, signal: Signal) {
+    pub(crate) fn stop(&mut self) {
         self.is_stopping = true;
-        let _ = kill_process_group(self.id, signal);
+        let _ = kill_process_group(self.id, self.stop_signal);
     }
 
     /// Kills every process in the child's process group.

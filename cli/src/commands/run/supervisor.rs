@@ -14,6 +14,8 @@
 //!
 //! Once the child is serving, failed health checks mark the instance as not ready but never
 //! deregister it.
+//!
+//! A sidecar has no child, so it goes straight to Deregistering instead of Stopping.
 
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime};
@@ -107,8 +109,9 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Creates a supervisor that starts the child on the first [`Input::Tick`].
+    /// Creates a supervisor that starts the child, if there is one, on the first [`Input::Tick`].
     pub(crate) fn new(config: SupervisorConfig) -> Self {
+        let start = config.stop_timeout.is_some().then_some(Effect::Start);
         Self {
             state: State::Starting {
                 deadline: config.start_timeout,
@@ -126,7 +129,7 @@ impl Supervisor {
             may_be_registered: false,
             stop_reason: None,
             rejection: None,
-            effects: VecDeque::from([Effect::Start]),
+            effects: VecDeque::from_iter(start),
         }
     }
 
@@ -352,15 +355,20 @@ impl Supervisor {
     }
 
     fn stop(&mut self, now: Elapsed, reason: StopReason) {
+        self.stop_reason = Some(reason.clone());
+        let Some(timeout) = self.config.stop_timeout else {
+            let termination = self.forced_termination().unwrap_or(Termination::Retired);
+            return self.deregister(now, termination);
+        };
+
         self.log(LogEvent::Stopping {
-            cause: reason.clone(),
-            timeout: self.config.stop_timeout,
+            cause: reason,
+            timeout,
         });
-        self.stop_reason = Some(reason);
         self.next_check_at = None;
         self.effects.push_back(Effect::Stop);
         self.state = State::Stopping {
-            deadline: Some(now + self.config.stop_timeout),
+            deadline: Some(now + timeout),
         };
     }
 
@@ -493,20 +501,24 @@ impl Supervisor {
         }
         self.log(LogEvent::Exited { exit });
 
-        let termination = match (&self.stop_reason, &self.rejection) {
-            (Some(StopReason::Rejected), Some(rejection)) => {
-                Termination::Rejected(rejection.clone())
-            }
-            (Some(StopReason::NotReady), _) => {
-                Termination::not_ready(self.config.start_timeout, self.last_failure.as_deref())
-            }
-            (Some(StopReason::Retired), _) => Termination::Retired,
-            _ => Termination::Child(exit),
-        };
-        self.deregister(now, termination);
+        let termination = self.forced_termination();
+        self.deregister(now, termination.unwrap_or(Termination::Child(exit)));
     }
 
-    /// Deregisters the instance after the child has exited or failed to start.
+    /// Returns the outcome if the reason for stopping determines it, however the child exits.
+    fn forced_termination(&self) -> Option<Termination> {
+        match self.stop_reason.as_ref()? {
+            StopReason::Rejected => self.rejection.clone().map(Termination::Rejected),
+            StopReason::NotReady => Some(Termination::not_ready(
+                self.config.start_timeout,
+                self.last_failure.as_deref(),
+            )),
+            StopReason::Retired => Some(Termination::Retired),
+            StopReason::Requested => None,
+        }
+    }
+
+    /// Deregisters the instance once no child is running.
     fn deregister(&mut self, now: Elapsed, termination: Termination) {
         self.next_check_at = None;
         if self.desired != DesiredStatus::Absent {

@@ -31,7 +31,7 @@ pub(crate) enum Rejection {
 pub(crate) enum Termination {
     /// The child exited, either on its own or after a shutdown signal.
     Child(ChildExit),
-    /// The child was stopped because its group was torn down.
+    /// The group was torn down, or a sidecar was asked to stop.
     Retired,
     /// No health check passed within the start timeout.
     NotReady(String),
@@ -73,7 +73,7 @@ impl Termination {
         ))
     }
 
-    /// Returns the child's exit code, or 0 after a teardown.
+    /// Returns the child's exit code, or 0 after a teardown or if there is no child.
     ///
     /// # Errors
     /// Fails if the child didn't start, never became ready or was rejected by the registry.

@@ -17,7 +17,7 @@ fn each_step_runs_once_despite_leader_and_cluster_crashes() {
     let mut registry = Harness::replicas(3).spawn(TRIMTAB);
     let endpoints = registry.endpoints();
     let _instances = ["v1 127.0.0.1:9001", "v2 127.0.0.1:9002"].map(|instance| {
-        let register = format!("register catalog {instance} --endpoints {endpoints}");
+        let register = format!("register catalog {instance} --check=none --endpoints {endpoints}");
         let instance = start(&split_args(&register));
         instance.line();
         instance

@@ -73,7 +73,7 @@ fn events_arrive_in_order_despite_failures_and_leader_change() {
     let endpoints = registry.endpoints();
     let _instances = ["v1 127.0.0.1:9001 --id a", "v2 127.0.0.1:9002"].map(|instance| {
         let instance = start(&split_args(&format!(
-            "register catalog {instance} -e {endpoints}"
+            "register catalog {instance} --check=none -e {endpoints}"
         )));
         instance.line();
         instance

@@ -16,7 +16,15 @@ fn register(registry: &Registry, ports: std::ops::Range<u16>) {
     for port in ports {
         let (id, address) = (format!("instance-{port}"), format!("127.0.0.1:{port}"));
         let mut instance = registry.start_command(&[
-            "register", "catalog", "v1", &address, "--id", &id, "--ttl", "10m",
+            "register",
+            "catalog",
+            "v1",
+            &address,
+            "--check=none",
+            "--id",
+            &id,
+            "--ttl",
+            "10m",
         ]);
         instance.line();
         instance.kill();

@@ -257,7 +257,7 @@ fn start_server(
     let server = Process::start_with_lines_and_stderr(&name, server);
     let address = format!("127.0.0.1:{}", server.line());
     let mut register = command(TRIMTAB);
-    register.args(["register", SERVICE, group, &address]);
+    register.args(["register", SERVICE, group, &address, "--check=none"]);
     register.args(serves.map(|_| "--serves-tls"));
     register.args(["--endpoints", &test_env.registry.endpoints(), "--tls"]);
     register.arg(registers);

@@ -143,7 +143,15 @@ impl Web {
         let server = Process::start_with_lines(&id, node);
         server.line();
         let mut register = command(TRIMTAB);
-        register.args(["register", SERVICE, group, &address, "--id", &id]);
+        register.args([
+            "register",
+            SERVICE,
+            group,
+            &address,
+            "--check=none",
+            "--id",
+            &id,
+        ]);
         register.args(["--protocol", protocol]);
         register.args(["--endpoints", &fixture.registry.endpoints()]);
         let directory = fixture.test_env(installs).directory;

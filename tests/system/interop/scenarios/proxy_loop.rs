@@ -22,7 +22,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     };
     let edge = Edge::start(&test_env, "edge");
     let mut register = command(TRIMTAB);
-    register.args(["register", SERVICE, "v1", edge.address()]);
+    register.args(["register", SERVICE, "v1", edge.address(), "--check=none"]);
     register.args(["--endpoints", &fixture.registry.endpoints()]);
     let _instance = Process::start("instance", register, directory, |_| {});
     wait_until("508 Loop Detected", || {

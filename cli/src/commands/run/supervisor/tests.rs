@@ -33,7 +33,7 @@ fn config() -> SupervisorConfig {
         },
         drain_timeout: DRAIN,
         drain_delay: DELAY,
-        stop_timeout: STOP,
+        stop_timeout: Some(STOP),
     }
 }
 
@@ -232,6 +232,35 @@ fn every_shutdown_phase_times_out() {
     fixture.exit(ChildExit::Signal(9));
     fixture.advance(DEREGISTER_TIMEOUT);
     assert!(fixture.ended.is_some());
+}
+
+#[test]
+fn sidecar_drains_and_deregisters_without_starting_or_stopping_anything() {
+    let mut sidecar = Supervisor::new(SupervisorConfig {
+        stop_timeout: None,
+        ..config()
+    });
+    let mut step = |input: Input| {
+        let mut effects = Vec::from(sidecar.step(Elapsed::ZERO, input));
+        effects.retain(|effect| !matches!(effect, Effect::Log(_)));
+        effects
+    };
+
+    assert_eq!(step(Input::Tick), [Effect::Check]);
+    assert_eq!(step(Input::Checked(Ok(()))), [status(DesiredStatus::Ready)]);
+    assert_eq!(
+        step(Input::StopRequested),
+        [status(DesiredStatus::Draining)]
+    );
+    let drained = Input::Registry(RegistryEvent::Drained(Ok(Vec::new())));
+    assert_eq!(step(drained), [Effect::CountConnections(DELAY)]);
+    let idle = Input::ConnectionsCounted(Ok(0));
+    assert_eq!(step(idle), [status(DesiredStatus::Absent)]);
+    let deregistered = Input::Registry(RegistryEvent::Deregistered(Ok(())));
+    assert_eq!(
+        step(deregistered),
+        [Effect::Terminate(Termination::Retired)]
+    );
 }
 
 #[test]
