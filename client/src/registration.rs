@@ -350,24 +350,6 @@ impl Registration {
         *self.instance.lease.shutdown_requested.borrow()
     }
 
-    /// Waits until an operator takes the instance out of rotation with `trimtab instance drain`.
-    ///
-    /// A drain issued before this process started also counts. The client logs a warning for each
-    /// drain.
-    #[doc(hidden)]
-    pub async fn drained_by_operator(&self) {
-        let mut drained = self.instance.lease.drained.subscribe();
-        // This can't fail, because `self` keeps the sender alive.
-        let _ = drained.wait_for(|drained| *drained).await;
-    }
-
-    /// Waits until the instance is no longer drained by an operator.
-    #[doc(hidden)]
-    pub async fn undrained(&self) {
-        let mut drained = self.instance.lease.drained.subscribe();
-        let _ = drained.wait_for(|drained| !drained).await;
-    }
-
     /// Waits until no replica is responding to keepalives, and returns the last error.
     ///
     /// The instance keeps receiving traffic during the outage, and keepalives resume when the
