@@ -123,7 +123,7 @@ async fn stdin_and_stdout_are_passed_to_the_program() {
 /// `trimtab run` passes through the application's exit code, so no code can mean "don't restart".
 #[test]
 fn systemd_unit_restarts_after_each_failure() {
-    let unit = include_str!("../../../deploy/catalog.service");
+    let unit = include_str!("../../../deploy/catalog@.service");
     let settings: Vec<&str> = unit.lines().collect();
     assert!(!unit.contains("RestartPreventExitStatus="));
     assert!(settings.contains(&"Restart=on-failure"));
