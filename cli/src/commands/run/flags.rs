@@ -148,7 +148,7 @@ impl InstanceFlags {
         id.unwrap_or_else(|| address.to_string())
     }
 
-    /// Returns the `--check`, followed by a TLS handshake if the certificate needs a separate check.
+    /// Returns the `--check`, plus a TLS handshake if the certificate needs a separate check.
     fn checks(&self, address: &str, global: &GlobalArgs) -> Result<Vec<Check>, CliError> {
         let serves_tls = self.registration.serves_tls;
         let credentials = global.credentials()?.filter(|_| serves_tls);
