@@ -196,7 +196,7 @@ impl IssuedCertificate {
     ///
     /// This is the existing bundle if it includes the issuing CA, and just the issuing CA
     /// otherwise.
-    pub fn trusted_in(&self, directory: &Path) -> String {
+    fn trusted_in(&self, directory: &Path) -> String {
         let trusted = read_cas(directory).filter(|cas| cas.contains(self.ca.trim()));
         trusted.unwrap_or_else(|| self.ca.clone())
     }

@@ -17,7 +17,6 @@ use crate::output::format::format_time;
 use crate::registration_args::check_service;
 
 mod kubernetes;
-mod pkcs12;
 
 pub(crate) const EXAMPLES: &str = "\
 Each certificate is stored in a directory containing tls.crt, tls.key and ca.crt. Pass it to any
@@ -96,11 +95,6 @@ struct IssueArgs {
     /// Certificate validity period [default: same as the certificate being renewed, or 90d]
     #[arg(long, value_parser = positive_duration, value_name = "DURATION")]
     lifetime: Option<Duration>,
-
-    /// Also write keystore.p12 and truststore.p12 for Java (password: changeit). Existing stores
-    /// are always updated on renewal
-    #[arg(long)]
-    pkcs12: bool,
 }
 
 #[derive(Debug, Args)]
@@ -198,9 +192,6 @@ fn issue_to_directory(args: &IssueArgs, output: Output) -> Result<(), CliError> 
         None => issued.write(out),
     };
     write_result.map_err(write_error(&args.out))?;
-    if args.pkcs12 || out.join(pkcs12::KEY_STORE).exists() {
-        pkcs12::write(&issued, out).map_err(write_error(&args.out))?;
-    }
 
     show(&args.out, output)
 }

@@ -1,6 +1,7 @@
 """Fixtures for running Spring applications against the Eureka API."""
 
 import json
+import subprocess
 import threading
 import time
 from collections import Counter
@@ -16,6 +17,16 @@ FAST = {
     "eureka.client.registry-fetch-interval-seconds": 2,
     "spring.cloud.loadbalancer.cache.enabled": "false",
 }
+
+
+def create_java_stores(directory):
+    """Runs the guide's `openssl` and `keytool` commands on a certificate directory."""
+    guide = (ROOT / "docs/guides/eureka.md").read_text().splitlines()
+    (directory / "truststore.p12").unlink(missing_ok=True)
+    for program in ["openssl", "keytool"]:
+        [command] = [line for line in guide if line.startswith(f"{program} ")]
+        arguments = [word.replace("catalog-tls/", "") for word in command.split()]
+        subprocess.run(arguments, cwd=directory, check=True)
 
 
 def http(url, body=None):
@@ -102,9 +113,8 @@ def shop(
     )
     if registry.certificates:
         files = registry.certificates / name
-        fixture.cli(
-            f"cert issue service/{service} --pkcs12 --ca {registry.certificates}/ca --out {files}"
-        )
+        fixture.cli(f"cert issue service/{service} --ca {registry.certificates}/ca --out {files}")
+        create_java_stores(files)
         tls = {
             "enabled": "true",
             "key-store": f"file:{files}/keystore.p12",

@@ -449,7 +449,7 @@ impl Target<'_> {
         let service = self.service.as_str();
         let message = format!(
             "this request for {service} requires TLS because {reason}. To issue a certificate, \
-             run: trimtab cert issue service/{service} --pkcs12 --out DIR"
+             run: trimtab cert issue service/{service} --out DIR"
         );
         self.client.deny("Registration", Some(service), message)
     }
