@@ -389,25 +389,10 @@ impl ServeArgs {
             Some(text) => parse_duration("--mass-expiry-hold", text, MASS_EXPIRY_HOLD_MAX)?,
             None => default.mass_expiry_hold,
         };
-        let settings = LeaseSettings {
+        Ok(LeaseSettings {
             mass_expiry_hold,
-            mass_expiry_percent: self
-                .mass_expiry_percent
-                .unwrap_or(default.mass_expiry_percent),
-            mass_expiry_min: self.mass_expiry_min.unwrap_or(default.mass_expiry_min),
             ..default
-        };
-
-        if !(1..=99).contains(&settings.mass_expiry_percent) {
-            let percent = settings.mass_expiry_percent.to_string();
-            let rule =
-                "must be 1 to 99; to disable mass-expiry protection, use --mass-expiry-hold 0s";
-            return Err(invalid("--mass-expiry-percent", percent, rule));
-        }
-        if settings.mass_expiry_min == 0 {
-            return Err(invalid("--mass-expiry-min", "0", "must be at least 1"));
-        }
-        Ok(settings)
+        })
     }
 }
 

@@ -135,13 +135,6 @@ pub struct ServeArgs {
     /// 0s to disable [default: 60s]
     #[arg(long, env = "TRIMTAB_MASS_EXPIRY_HOLD", value_name = "DURATION")]
     pub mass_expiry_hold: Option<String>,
-    /// Delay removals when more than this percentage of a service's instances stop sending
-    /// keepalives. Also applies per zone and per replica [default: 50]
-    #[arg(long, env = "TRIMTAB_MASS_EXPIRY_PERCENT", value_name = "PERCENT")]
-    pub mass_expiry_percent: Option<u32>,
-    /// Minimum number of expiring instances that triggers mass-expiry protection [default: 3]
-    #[arg(long, env = "TRIMTAB_MASS_EXPIRY_MIN", value_name = "INSTANCES")]
-    pub mass_expiry_min: Option<u32>,
     /// Directory containing this replica's `tls.crt`, `tls.key` and `ca.crt`. Set from the global
     /// `--tls` flag.
     #[arg(skip)]
@@ -240,8 +233,6 @@ impl ServeArgs {
             election_timeout: self.election_timeout.or(file.election_timeout),
             memory_limit: self.memory_limit.or(file.memory_limit),
             mass_expiry_hold: self.mass_expiry_hold.or(file.mass_expiry_hold),
-            mass_expiry_percent: self.mass_expiry_percent.or(file.mass_expiry_percent),
-            mass_expiry_min: self.mass_expiry_min.or(file.mass_expiry_min),
             tls: self.tls.or(file.tls),
             role_mapping: self.role_mapping.or(file.role_mapping),
             expired_cert_grace: self.expired_cert_grace.or(file.expired_cert_grace),

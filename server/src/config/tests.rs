@@ -111,7 +111,6 @@ fn flags_win_over_the_file_and_unknown_keys_are_rejected() {
             data_dir = "from-file"
             peers = ["1=127.0.0.1:1", "3=127.0.0.1:3"]
             mass_expiry_hold = "5s"
-            mass_expiry_percent = 30
         "#,
     )
     .expect("written");
@@ -125,15 +124,7 @@ fn flags_win_over_the_file_and_unknown_keys_are_rejected() {
     .expect("valid");
     assert_eq!((config.id, config.members.len()), (ReplicaId(3), 2));
     assert_eq!(config.data_dir, PathBuf::from("from-flag"));
-    let leases = config.leases;
-    assert_eq!(
-        (
-            leases.mass_expiry_hold,
-            leases.mass_expiry_percent,
-            leases.mass_expiry_min
-        ),
-        (Duration::ZERO, 30, 3)
-    );
+    assert_eq!(config.leases.mass_expiry_hold, Duration::ZERO);
 
     std::fs::write(&path, "lisen = \"127.0.0.1:1\"\n").expect("written");
     let misspelled = ServeArgs {
@@ -176,23 +167,15 @@ fn memory_limit_in_bytes_is_rejected() {
 
 #[test]
 fn invalid_mass_expiry_setting_is_rejected_with_its_value() {
-    let error_message = |hold: &str, percent, min| {
+    let error_message = |hold: &str| {
         error_message(ServeArgs {
             mass_expiry_hold: Some(hold.to_owned()),
-            mass_expiry_percent: Some(percent),
-            mass_expiry_min: Some(min),
             ..args()
         })
     };
     for (error, expected) in [
-        (
-            error_message("soon", 50, 3),
-            "invalid --mass-expiry-hold \"soon\"",
-        ),
-        (error_message("61m", 50, 3), "at most 1h"),
-        (error_message("1s", 100, 3), "--mass-expiry-hold 0s"),
-        (error_message("1s", 0, 3), "1 to 99"),
-        (error_message("1s", 50, 0), "at least 1"),
+        (error_message("soon"), "invalid --mass-expiry-hold \"soon\""),
+        (error_message("61m"), "at most 1h"),
     ] {
         assert!(error.contains(expected), "{error}");
     }

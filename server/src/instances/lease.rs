@@ -44,13 +44,6 @@ pub struct LeaseSettings {
     pub address_grace: Duration,
     /// Maximum time that mass-expiry protection delays a removal. Zero disables protection.
     pub mass_expiry_hold: Duration,
-    /// Mass-expiry protection starts when more than this percentage of a service's instances stop
-    /// sending keepalives. The percentage is checked for the whole service, for each zone, and for
-    /// each replica that receives keepalives.
-    pub mass_expiry_percent: u32,
-    /// Minimum number of stale instances that triggers mass-expiry protection, since one or two may
-    /// simply have crashed.
-    pub mass_expiry_min: u32,
     /// How long to wait for a proposal to be applied before retrying it.
     pub retry: Duration,
 }
@@ -61,8 +54,6 @@ impl Default for LeaseSettings {
             break_grace: Duration::from_millis(500),
             address_grace: Duration::from_secs(2),
             mass_expiry_hold: Duration::from_secs(60),
-            mass_expiry_percent: 50,
-            mass_expiry_min: 3,
             retry: Duration::from_secs(2),
         }
     }

@@ -270,7 +270,7 @@ impl ExpiryStats {
         let service = self.tally(&Scope::Service);
         for scope in scopes {
             let tally = self.tally(&scope);
-            let is_mass_loss = tally.is_mass_loss(&scope, service, settings);
+            let is_mass_loss = tally.is_mass_loss(&scope, service);
             let has_due_leases = with_due_leases.contains(&scope);
 
             let Some(protection) = self.protections.get_mut(&scope) else {

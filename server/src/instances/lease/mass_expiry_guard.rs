@@ -7,7 +7,9 @@ use std::time::Duration;
 use trimtab_registry::name::{ServiceName, Zone};
 use trimtab_registry::replica::ReplicaId;
 
-use super::LeaseSettings;
+/// Minimum number of stale leases in a mass expiry, since one or two instances may simply have
+/// crashed.
+const STALE_MIN: u32 = 3;
 
 /// Sets the minimum size of a mass expiry that's confined to one replica: its stale leases must
 /// make up at least `1 / REPLICA_SCOPE_DIVISOR` of the service's leases.
@@ -41,21 +43,16 @@ pub(crate) struct Tally {
 impl Tally {
     /// Returns `true` if enough leases are stale to suggest a network failure. `service` is the
     /// tally for the whole service.
-    pub(crate) fn is_mass_loss(
-        self,
-        scope: &Scope,
-        service: Tally,
-        settings: &LeaseSettings,
-    ) -> bool {
+    pub(crate) fn is_mass_loss(self, scope: &Scope, service: Tally) -> bool {
         let stale = u64::from(self.stale);
         let leases = u64::from(self.leases);
         let by_replica = matches!(scope, Scope::Replica(_) | Scope::NoKeepaliveInTerm);
 
-        let reaches_minimum = self.stale >= settings.mass_expiry_min;
-        let exceeds_percent = stale * 100 > leases * u64::from(settings.mass_expiry_percent);
+        let reaches_minimum = self.stale >= STALE_MIN;
+        let is_majority = stale * 2 > leases;
         let is_significant =
             !by_replica || stale * REPLICA_SCOPE_DIVISOR >= u64::from(service.leases);
-        reaches_minimum && exceeds_percent && is_significant
+        reaches_minimum && is_majority && is_significant
     }
 }
 

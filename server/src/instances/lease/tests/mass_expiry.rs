@@ -347,17 +347,11 @@ fn zero_delay_disables_protection() {
 }
 
 #[test]
-fn share_and_minimum_are_configurable() {
-    for (share, min, held) in [(20, 3, 3), (30, 3, 0), (20, 4, 0)] {
+fn protection_needs_three_instances_and_more_than_half() {
+    for (registered, stale, held) in [(10, 5, 0), (10, 6, 6), (3, 2, 0), (4, 3, 3)] {
         let mut leader = Leader::new();
-        leader.leases = Leases::new(LeaseSettings {
-            mass_expiry_percent: share,
-            mass_expiry_min: min,
-            ..LeaseSettings::default()
-        });
-        leader.leases.become_leader(leader.now, TERM);
-        let keys = leader.register_many("catalog", 10);
-        leader.keep_alive(&keys[3..], TTL + SECOND);
-        assert_eq!(leader.left(&keys[..3]), held, "{share} {min}");
+        let keys = leader.register_many("catalog", registered);
+        leader.keep_alive(&keys[stale..], TTL + SECOND);
+        assert_eq!(leader.left(&keys[..stale]), held, "{stale} of {registered}");
     }
 }
