@@ -99,7 +99,7 @@ pub(crate) async fn weight_bypass_and_rolling_update_are_reported(plane: &Contro
         .replace("7d9f", "8e0a");
     pods.create(updated.parse().expect("JSON"), true).await;
     fixture
-        .wait_for_alarm("catalog", "Kubernetes is replacing the Pods in group v1")
+        .wait_for_instances("catalog", &["a Ready", "b Ready", "dark Ready"])
         .await;
     pods.wait_for_event("b Warning NotAnalyzed").await;
     let request = HistoryRequest {

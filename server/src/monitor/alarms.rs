@@ -77,7 +77,7 @@ fn severity(kind: AlarmKind) -> Severity {
         | AlarmKind::StateDiverged
         | AlarmKind::TaskFailing
         | AlarmKind::ClusterIdMismatch => Severity::Critical,
-        AlarmKind::CertificateRenewalDue | AlarmKind::RollingUpdate => Severity::Warning,
+        AlarmKind::CertificateRenewalDue => Severity::Warning,
         AlarmKind::Unspecified
         | AlarmKind::FailoverUnavailable
         | AlarmKind::GroupDown

@@ -1,10 +1,7 @@
-//! Kubernetes-specific alarms, such as for rolling updates and Services that bypass the weights
-//! (pure).
-
-use std::collections::{BTreeMap, BTreeSet};
+//! Kubernetes-specific alarms, such as for Services that bypass the weights (pure).
 
 use trimtab_load::service_load::ServiceLoad;
-use trimtab_proto::pod_metadata::{BYPASS_KEY, TEMPLATE_KEY};
+use trimtab_proto::pod_metadata::BYPASS_KEY;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::destination::Level;
 use trimtab_registry::printable::quoted;
@@ -37,7 +34,6 @@ pub(super) fn adjust(
     }
 
     alarms.extend(bypass_alarm(view));
-    alarms.extend(rolling_update_alarms(view));
 }
 
 fn no_pods_alarm(view: &ServiceView) -> Alarm {
@@ -120,37 +116,4 @@ fn bypass_alarm(view: &ServiceView) -> Option<Alarm> {
                 .to_owned(),
         ..alarm(AlarmKind::WeightsBypassed, message)
     })
-}
-
-fn rolling_update_alarms(view: &ServiceView) -> impl Iterator<Item = Alarm> {
-    let mut templates = BTreeMap::<_, BTreeSet<String>>::new();
-    for instance in view
-        .instances
-        .iter()
-        .filter(|instance| view.route.weights.get(instance.group()) > 0)
-    {
-        if let (Some(origin), Some(template)) =
-            (instance.origin(), instance.metadata().get(TEMPLATE_KEY))
-        {
-            templates
-                .entry((instance.group(), origin))
-                .or_default()
-                .insert(template.to_owned());
-        }
-    }
-
-    templates
-        .into_iter()
-        .filter(|(_, templates)| templates.len() > 1)
-        .map(|((group, origin), _)| Alarm {
-            group: group.to_string(),
-            advice: "To enable analysis, deploy each release as its own group".to_owned(),
-            ..alarm(
-                AlarmKind::RollingUpdate,
-                format!(
-                    "Kubernetes is replacing the Pods in group {group} ({origin}) without canary \
-                     analysis"
-                ),
-            )
-        })
 }
