@@ -29,7 +29,6 @@ pub(crate) mod mass_expiry;
 pub(crate) mod other_clusters;
 pub(crate) mod other_replicas;
 mod pods;
-mod recovered_split;
 pub(crate) mod replica;
 pub(crate) mod requests;
 mod rollback_advice;
@@ -37,6 +36,7 @@ pub(crate) mod rollout;
 pub(crate) mod route;
 pub(crate) mod service;
 pub(crate) mod sources;
+mod unconfirmed_route;
 
 /// Sorts alarms by descending severity. The sort is stable.
 pub(crate) fn sort(alarms: &mut [Alarm]) {

@@ -7,8 +7,8 @@ use trimtab_registry::view::ServiceView;
 
 use super::callers::{self, CallerFacts};
 use super::{
-    action, address_conflicts, instances, mass_expiry, recovered_split, requests, rollback_advice,
-    rollout, route, sources,
+    action, address_conflicts, instances, mass_expiry, requests, rollback_advice, rollout, route,
+    unconfirmed_route,
 };
 use crate::monitor::service_details::ServiceDetails;
 use crate::monitor::stored_state::StoredState;
@@ -74,7 +74,7 @@ fn add_uncertain_route(alarms: &mut Vec<Alarm>, view: &ServiceView, stored: &Sto
         alarms.insert(0, route::outdated_alarm(view, reported));
     }
     if stored.is_route_guessed {
-        alarms.extend(sources::guessed_route_alarm(view));
+        alarms.extend(unconfirmed_route::guess_alarm(view));
     }
 }
 
@@ -195,6 +195,6 @@ fn adapt_to_rollout(alarms: &mut Vec<Alarm>, view: &ServiceView, stored: &Stored
         alarms.retain(|alarm| !rollout::is_replaced_by_rollout(alarm));
         alarms.extend_from_slice(rollout_alarms);
     } else if stored.has_recovered_split {
-        alarms.extend(recovered_split::split_alarm(view));
+        alarms.extend(unconfirmed_route::split_alarm(view));
     }
 }

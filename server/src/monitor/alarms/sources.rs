@@ -1,16 +1,15 @@
-//! Alarms for stale sources and guessed routes (pure).
+//! Alarms for stale sources (pure).
 
 use std::time::Duration;
 
 use trimtab_proto::v1::{Alarm, AlarmKind, SourceStatus, StaleNamespace};
-use trimtab_registry::notice::Verb;
 use trimtab_registry::plural::pluralize;
 use trimtab_registry::printable::quoted;
 use trimtab_registry::source::SourceName;
 use trimtab_registry::timestamp::Timestamp;
 use trimtab_registry::view::ServiceView;
 
-use super::{action, alarm, command, since};
+use super::{alarm, command, since};
 
 /// How long a source may be stale before an alarm fires. This is long enough to ride out a restart
 /// of the sync controller or API server.
@@ -42,40 +41,44 @@ pub(in crate::monitor) fn stale_alarms(
 }
 
 fn namespace_alarm(source: &str, namespace: &StaleNamespace, now: Timestamp) -> Option<Alarm> {
-    let StaleNamespace {
-        name,
-        instances,
-        problem,
-        ..
-    } = namespace;
-
-    // Unreadable namespaces get a grace period. Unwatched ones have no `stale_for` and are reported
-    // immediately.
-    let time = namespace.stale_for();
-    let (cause, advice) = match time {
+    let alarm = match namespace.stale_for() {
+        None => unwatched_namespace_alarm(source, namespace),
         Some(time) if time < STALE_AFTER => return None,
-        Some(_) => (
-            format!("cannot read namespace {name}: {}", quoted(problem)),
-            "Restore the sync controller's permissions. If the namespace was deleted, remove it \
-             from sync.namespaces and run",
-        ),
-        None => (
-            format!("is not watching namespace {name}"),
-            "Add it to sync.namespaces. If its Pods are gone",
-        ),
+        Some(time) => Alarm {
+            since: since(now, time),
+            ..unreadable_namespace_alarm(source, namespace)
+        },
     };
 
-    let message = format!("source {source} {cause}");
     Some(Alarm {
-        details: vec![format!(
-            "The registry is still serving its last known {}, and new Pods receive no traffic",
-            pluralize(instances, "instance")
-        )],
-        advice: advice.to_owned(),
-        action: command(format!("trimtab source remove {source}/{name}")),
-        since: time.and_then(|time| since(now, time)),
-        ..alarm(AlarmKind::SourceStale, message)
+        details: vec![impact(namespace.instances)],
+        ..alarm
     })
+}
+
+fn unwatched_namespace_alarm(source: &str, namespace: &StaleNamespace) -> Alarm {
+    let name = &namespace.name;
+    let message = format!("source {source} is not watching namespace {name}");
+    Alarm {
+        advice: "Add the namespace to sync.namespaces, or remove it from the registry if its Pods \
+                 are gone"
+            .to_owned(),
+        action: command(format!("trimtab source remove {source}/{name}")),
+        ..alarm(AlarmKind::SourceStale, message)
+    }
+}
+
+fn unreadable_namespace_alarm(source: &str, namespace: &StaleNamespace) -> Alarm {
+    let name = &namespace.name;
+    let problem = quoted(&namespace.problem);
+    let message = format!("source {source} cannot read namespace {name}: {problem}");
+    Alarm {
+        advice: "Restore the sync controller's permissions. If the namespace was deleted, remove \
+                 it from sync.namespaces and then from the registry"
+            .to_owned(),
+        action: command(format!("trimtab source remove {source}/{name}")),
+        ..alarm(AlarmKind::SourceStale, message)
+    }
 }
 
 fn source_alarm(source: &SourceStatus, now: Timestamp) -> Option<Alarm> {
@@ -84,43 +87,48 @@ fn source_alarm(source: &SourceStatus, now: Timestamp) -> Option<Alarm> {
     }
 
     let time = source.stale_for().filter(|time| *time >= STALE_AFTER)?;
-    let SourceStatus {
-        name, instances, ..
-    } = source;
-    let effect = format!(
-        "The registry is still serving its last known {}, including any that have exited, and \
-         new Pods receive no traffic",
-        pluralize(instances, "instance")
-    );
-
-    let seconds = time.as_secs();
     let alarm = match source.problem.as_str() {
-        "" => Alarm {
-            advice: "Start its sync controller. If the source is permanently gone".to_owned(),
-            action: command(format!("trimtab source remove {name}")),
-            ..alarm(
-                AlarmKind::SourceStale,
-                format!("source {name} has not reported for {seconds} s"),
-            )
-        },
-        problem => Alarm {
-            advice: "To see the full error".to_owned(),
-            action: command("trimtab source list"),
-            ..alarm(
-                AlarmKind::SourceStale,
-                format!(
-                    "source {name} has been failing to sync for {seconds} s: {}",
-                    quoted(problem)
-                ),
-            )
-        },
+        "" => unreachable_source_alarm(&source.name, time),
+        problem => failing_source_alarm(&source.name, time, problem),
     };
 
     Some(Alarm {
         since: since(now, time),
-        details: vec![effect],
+        details: vec![impact(source.instances)],
         ..alarm
     })
+}
+
+fn unreachable_source_alarm(name: &str, time: Duration) -> Alarm {
+    let message = format!("source {name} has not reported for {} s", time.as_secs());
+    Alarm {
+        advice: "Start its sync controller, or remove the source if it's permanently gone"
+            .to_owned(),
+        action: command(format!("trimtab source remove {name}")),
+        ..alarm(AlarmKind::SourceStale, message)
+    }
+}
+
+fn failing_source_alarm(name: &str, time: Duration, problem: &str) -> Alarm {
+    let message = format!(
+        "source {name} has been failing to sync for {} s: {}",
+        time.as_secs(),
+        quoted(problem)
+    );
+    Alarm {
+        advice: "Check the full error".to_owned(),
+        action: command("trimtab source list"),
+        ..alarm(AlarmKind::SourceStale, message)
+    }
+}
+
+/// Describes what a stale source or namespace means for callers.
+fn impact(instances: u32) -> String {
+    format!(
+        "The registry is still serving its last known {}, including any that have exited, and \
+         new Pods receive no traffic",
+        pluralize(instances, "instance")
+    )
 }
 
 /// Returns alarms for the stale sources that have instances in `view`.
@@ -149,23 +157,6 @@ pub(in crate::monitor) fn service_alarms(
         );
     }
     alarms
-}
-
-pub(super) fn guessed_route_alarm(view: &ServiceView) -> Option<Alarm> {
-    let group = view.route.weights.only()?;
-    let message = format!(
-        "the route was chosen automatically: {group} receives all traffic because it has the \
-         oldest ready instance"
-    );
-    Some(Alarm {
-        group: group.to_string(),
-        advice: format!(
-            "Several groups registered at the same time, so switch to the intended one. To \
-             confirm {group}"
-        ),
-        action: action(Verb::Switch, &view.service, group.as_str()),
-        ..alarm(AlarmKind::RouteUnconfirmed, message)
-    })
 }
 
 #[cfg(test)]

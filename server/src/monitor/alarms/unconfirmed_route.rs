@@ -1,5 +1,4 @@
-//! The alarm for a traffic split that was recovered after data loss (pure). The split may belong to
-//! a canary whose rollout was lost.
+//! Alarms for routes that the registry guessed or recovered, and no operator has confirmed (pure).
 
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::notice::Verb;
@@ -8,6 +7,24 @@ use trimtab_registry::view::ServiceView;
 
 use super::{action, alarm};
 
+pub(super) fn guess_alarm(view: &ServiceView) -> Option<Alarm> {
+    let group = view.route.weights.only()?;
+    let message = format!(
+        "the route was chosen automatically: {group} receives all traffic because it has the \
+         oldest ready instance"
+    );
+    Some(Alarm {
+        group: group.to_string(),
+        advice: format!(
+            "Several groups registered at the same time. Switch to the intended one, or confirm \
+             {group}"
+        ),
+        action: action(Verb::Switch, &view.service, group.as_str()),
+        ..alarm(AlarmKind::RouteUnconfirmed, message)
+    })
+}
+
+/// Warns about a recovered traffic split, which may belong to a canary whose rollout was lost.
 pub(super) fn split_alarm(view: &ServiceView) -> Option<Alarm> {
     let service = &view.service;
     let newest = match &view.deploy {
