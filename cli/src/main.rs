@@ -132,7 +132,7 @@ enum Command {
     /// Delete services that have no instances
     #[command(after_help = forget::EXAMPLES)]
     Forget(forget::ForgetArgs),
-    /// Drain one instance or change its capacity
+    /// Drain or undrain one instance
     #[command(after_help = instance::EXAMPLES)]
     Instance(instance::InstanceArgs),
     /// Manage the Kubernetes clusters and namespaces that provide instances

@@ -22,7 +22,6 @@ const NULL_IF_EMPTY: &str = r#"serialize_with = "crate::json::null_if_empty""#;
 const EXCEPTIONS: &[(&str, &str)] = &[
     // These fields use 0 or an empty string to mean "none".
     ("ConnectedClient.role", NULL_IF_EMPTY),
-    ("InstanceDetail.capacity_override", NULL_IF_EMPTY),
     ("MassExpiry.via_replica", NULL_IF_EMPTY),
     ("MassExpiry.zone", NULL_IF_EMPTY),
     ("RouteChange.restored_revision", NULL_IF_EMPTY),

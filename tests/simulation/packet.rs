@@ -6,7 +6,7 @@ use trimtab_proto::v1::{WatchRequest, WatchResponse};
 use trimtab_registry::command::MoveRollout;
 use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::LeaseKey;
-use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
+use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::policy::RoutePolicy;
 use trimtab_registry::rejection::Rejection;
@@ -156,7 +156,6 @@ pub(crate) struct RouteRead {
     pub(crate) route: String,
     pub(crate) policy: RoutePolicy,
     pub(crate) groups: Vec<(GroupName, GroupState)>,
-    pub(crate) instances: Vec<InstanceId>,
 }
 
 /// A caller's ack for one service.

@@ -1,7 +1,6 @@
 //! Random weights, policies and capacities for deploy scripts.
 
 use trimtab_registry::group::GroupState;
-use trimtab_registry::instance::Capacity;
 use trimtab_registry::name::GroupName;
 use trimtab_registry::policy::{
     Balancing, Count, FallbackPolicy, OutlierPolicy, RoutePolicy, Span,
@@ -74,11 +73,4 @@ fn outliers(rng: &mut SimRng) -> OutlierPolicy {
         max_ejected_percent: Count::new("percent", percent).expect("in range"),
         base_ejection: Span::from_millis("ejection", base).expect("in range"),
     }
-}
-
-/// Returns a random capacity override, or `None` to restore the registered capacity.
-pub(crate) fn capacity(rng: &mut SimRng) -> Option<Capacity> {
-    let capacity = [10, 50, 100, 200, 400][rng.index(5)];
-    let capacity = Capacity::new(capacity).expect("in range");
-    rng.per_mille(800).then_some(capacity)
 }

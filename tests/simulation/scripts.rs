@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use trimtab_registry::command::{
-    AdjustInstance, Adjustment, Change, Command, Rollback, RollbackTarget, ServiceShift, Shift,
-    Target, Teardown, TeardownTarget, Undo,
+    Change, Command, Rollback, RollbackTarget, ServiceShift, Shift, Target, Teardown,
+    TeardownTarget, Undo,
 };
 use trimtab_registry::group::GroupState;
-use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
+use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::outcome::{Outcome, RouteUpdate};
 use trimtab_registry::policy::RoutePolicy;
 use trimtab_registry::rejection::{Rejection, RejectionKind};
@@ -21,7 +21,7 @@ use trimtab_server::raft::entry::encode_command;
 
 use crate::history::{ObservedRoute, Operation, RouteRequest, RouteResponse};
 use crate::packet::{Node, Outbox, Reply, Request, Response, RouteRead};
-use crate::policies::{capacity, policy, weights};
+use crate::policies::{policy, weights};
 use crate::rng::SimRng;
 
 /// Maximum attempts per request. All attempts share a request ID.
@@ -282,9 +282,8 @@ impl Script {
         let change = self.change(now, rng);
         let at = rng.index(self.known.len());
         let (route_request, command) = match choice {
-            45..80 => self.shift(at, change, rng),
-            80..88 => self.rollback(at, change, rng),
-            88..95 => self.adjust(at, change, rng),
+            45..85 => self.shift(at, change, rng),
+            85..95 => self.rollback(at, change, rng),
             _ => self.teardown(at, change, rng),
         };
         let bytes: Bytes = encode_command(&command);
@@ -368,31 +367,6 @@ impl Script {
             Some(route_request),
             Command::Rollback(Rollback { targets, change }),
         )
-    }
-
-    /// Builds a capacity adjustment, which isn't recorded in the history because it leaves the
-    /// route unchanged.
-    fn adjust(
-        &self,
-        at: usize,
-        change: Change,
-        rng: &mut SimRng,
-    ) -> (Option<RouteRequest>, Command) {
-        let read = &self.known[at];
-        let none = || InstanceId::parse("none").expect("an id");
-        let instance = if read.instances.is_empty() {
-            none()
-        } else {
-            read.instances[rng.index(read.instances.len())].clone()
-        };
-        let adjust = AdjustInstance {
-            service: read.service.clone(),
-            instance,
-            adjustment: Adjustment::Capacity(capacity(rng)),
-            expected: None,
-            change,
-        };
-        (None, Command::AdjustInstance(adjust))
     }
 
     /// Builds a teardown, which isn't recorded in the history because it leaves the route

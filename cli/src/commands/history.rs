@@ -11,7 +11,7 @@ use crate::output::table::{PLACEHOLDER, PLAIN, wrapped};
 
 pub(crate) const EXAMPLES: &str = "\
 Changes are listed newest first. The registry keeps the last 100 route changes and the last 100
-other changes (teardowns, drains, undrains, capacity overrides and rollout state changes).
+other changes (teardowns, drains, undrains and rollout state changes).
 
 Examples:
   trimtab history catalog

@@ -1,4 +1,4 @@
-//! `trimtab instance`: drains an instance or overrides its capacity.
+//! `trimtab instance`: drains or undrains an instance.
 
 use std::time::Duration;
 
@@ -19,17 +19,14 @@ Use these commands to upgrade machines one at a time when two releases can't run
 
 An instance stays drained until you run `undrain` or the --for duration elapses. Drains are tied to
 the instance ID, so they survive a restart unless the instance registers in a different group.
-`trimtab status` lists drained instances. A capacity override lasts until the instance deregisters
-or its lease expires.
+`trimtab status` lists drained instances.
 
 Draining a service's last ready instance requires --force, because all requests will fail.
 
 Examples:
   trimtab instance drain catalog web-12           stop sending it new requests
   trimtab instance drain catalog 10.0.0.7:8080 --for 2h --reason maintenance
-  trimtab instance undrain catalog web-12
-  trimtab instance capacity catalog web-12 50     half the default capacity of 100
-  trimtab instance capacity catalog web-12 0      restore its registered capacity";
+  trimtab instance undrain catalog web-12";
 
 #[derive(Debug, Args)]
 pub(crate) struct InstanceArgs {
@@ -50,15 +47,6 @@ enum Command {
     },
     /// Resume sending requests to a drained instance
     Undrain(Instance),
-    /// Override an instance's capacity
-    Capacity {
-        #[command(flatten)]
-        instance: Instance,
-
-        /// Relative weight within the group, from 1 to 10,000. Use 0 to restore the registered
-        /// capacity
-        capacity: u32,
-    },
 }
 
 #[derive(Debug, Args)]
@@ -77,7 +65,6 @@ pub(crate) async fn run(args: &InstanceArgs, context: &Context) -> Result<(), Cl
     let (instance, adjustment) = match &args.command {
         Command::Drain { instance, limit } => (instance, Adjustment::Drain(*limit)),
         Command::Undrain(instance) => (instance, Adjustment::Undrain),
-        Command::Capacity { instance, capacity } => (instance, Adjustment::Capacity(*capacity)),
     };
     let args = &instance.change;
     let request = InstanceAdjustment {
@@ -114,18 +101,14 @@ async fn check_in_effect(
     let is_in_effect = match submitted.adjustment {
         Adjustment::Drain(_) => current.drained_by_operator,
         Adjustment::Undrain => !current.drained_by_operator,
-        Adjustment::Capacity(capacity) => current.capacity_override == capacity,
     };
     if is_in_effect {
         return Ok(());
     }
 
     let status = current.instance().status();
-    let capacity = current.instance().capacity;
-    let message = format!(
-        "the change was applied but has since been replaced: instance {id} is {status}, with \
-         capacity {capacity}"
-    );
+    let message =
+        format!("the change was applied but has since been replaced: instance {id} is {status}");
     Err(CliError::new(ErrorReason::Replaced, message))
 }
 

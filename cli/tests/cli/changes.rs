@@ -52,10 +52,6 @@ fn change_commands_have_stable_json_output() {
         &change(&["policy", "catalog", "--slow-start", "30s"]),
     );
     golden::check_json(
-        "instance-capacity.json",
-        &change(&["instance", "capacity", "catalog", "a1", "50"]),
-    );
-    golden::check_json(
         "instance-drain.json",
         &change(&["instance", "drain", "catalog", "b1"]),
     );

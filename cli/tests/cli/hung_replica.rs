@@ -7,7 +7,6 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
-use trimtab_proto::v1::adjust_instance_request::Adjustment;
 use trimtab_proto::v1::routing_client::RoutingClient;
 use trimtab_proto::v1::service_shift::Target;
 use trimtab_proto::v1::{
@@ -51,7 +50,7 @@ fn drain(id: &str, options: ChangeOptions) -> AdjustInstanceRequest {
     AdjustInstanceRequest {
         service: "catalog".into(),
         instance_id: id.into(),
-        adjustment: Some(Adjustment::Drain(true)),
+        drain: Some(true),
         options: Some(options),
         ..AdjustInstanceRequest::default()
     }

@@ -216,11 +216,11 @@ impl AdminClient {
         .await
     }
 
-    /// Drains or undrains an instance, or sets its capacity.
+    /// Drains or undrains an instance.
     ///
     /// # Errors
-    /// Returns [`Error::Invalid`] if the capacity exceeds 10,000. Draining a service's last ready
-    /// instance fails unless `force` is set. See also the [common errors](AdminClient#errors).
+    /// Draining a service's last ready instance fails unless `force` is set. See also the
+    /// [common errors](AdminClient#errors).
     pub async fn adjust_instance(
         &self,
         adjustment: &InstanceAdjustment,

@@ -189,8 +189,6 @@ pub enum Adjustment {
     Drain(Option<Duration>),
     /// Cancels a drain.
     Undrain,
-    /// Overrides the capacity (1 to 10,000). Use 0 to restore the registered capacity.
-    Capacity(u32),
 }
 
 /// A request to adjust an instance.

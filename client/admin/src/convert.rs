@@ -94,19 +94,14 @@ pub(crate) fn teardown_to_wire(teardown: &Teardown) -> Result<wire::TeardownRequ
 pub(crate) fn adjustment_to_wire(
     adjustment: &InstanceAdjustment,
 ) -> Result<wire::AdjustInstanceRequest, Error> {
-    use wire::adjust_instance_request::Adjustment as Wire;
-    let drain_for = match adjustment.adjustment {
-        Adjustment::Drain(limit) => limit,
-        Adjustment::Undrain | Adjustment::Capacity(_) => None,
+    let (drain, drain_for) = match adjustment.adjustment {
+        Adjustment::Drain(limit) => (true, limit),
+        Adjustment::Undrain => (false, None),
     };
     Ok(wire::AdjustInstanceRequest {
         service: adjustment.service.clone(),
         instance_id: adjustment.instance_id.clone(),
-        adjustment: Some(match adjustment.adjustment {
-            Adjustment::Drain(_) => Wire::Drain(true),
-            Adjustment::Undrain => Wire::Drain(false),
-            Adjustment::Capacity(capacity) => Wire::Capacity(capacity),
-        }),
+        drain: Some(drain),
         options: None,
         expected_route_revision: adjustment.expected_route_revision,
         drain_for: duration_to_wire("drain_for", drain_for)?,

@@ -3108,6 +3108,8 @@ pub struct AdjustInstanceRequest {
     pub service: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub instance_id: ::prost::alloc::string::String,
+    #[prost(bool, optional, tag = "3")]
+    pub drain: ::core::option::Option<bool>,
     #[prost(message, optional, tag = "5")]
     pub options: ::core::option::Option<ChangeOptions>,
     #[prost(uint64, optional, tag = "6")]
@@ -3115,20 +3117,6 @@ pub struct AdjustInstanceRequest {
     #[prost(message, optional, tag = "7")]
     #[serde(rename = "drain_for_ms", serialize_with = "crate::json::milliseconds")]
     pub drain_for: ::core::option::Option<::prost_types::Duration>,
-    #[prost(oneof = "adjust_instance_request::Adjustment", tags = "3, 4")]
-    pub adjustment: ::core::option::Option<adjust_instance_request::Adjustment>,
-}
-/// Nested message and enum types in `AdjustInstanceRequest`.
-pub mod adjust_instance_request {
-    #[derive(serde::Serialize)]
-    #[serde(rename_all = "snake_case")]
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Adjustment {
-        #[prost(bool, tag = "3")]
-        Drain(bool),
-        #[prost(uint32, tag = "4")]
-        Capacity(u32),
-    }
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3535,9 +3523,6 @@ pub struct InstanceDetail {
     pub ttl: ::core::option::Option<::prost_types::Duration>,
     #[prost(bool, tag = "4")]
     pub drained_by_operator: bool,
-    #[prost(uint32, tag = "5")]
-    #[serde(serialize_with = "crate::json::null_if_empty")]
-    pub capacity_override: u32,
     #[prost(uint64, tag = "6")]
     pub errors: u64,
     #[prost(message, optional, tag = "7")]
@@ -3612,7 +3597,6 @@ pub enum ChangeKind {
     Teardown = 8,
     Drain = 9,
     Undrain = 10,
-    Capacity = 11,
     Rollout = 12,
     Rules = 13,
     RollingUpdate = 14,
@@ -3635,7 +3619,6 @@ impl ChangeKind {
             Self::Teardown => "CHANGE_KIND_TEARDOWN",
             Self::Drain => "CHANGE_KIND_DRAIN",
             Self::Undrain => "CHANGE_KIND_UNDRAIN",
-            Self::Capacity => "CHANGE_KIND_CAPACITY",
             Self::Rollout => "CHANGE_KIND_ROLLOUT",
             Self::Rules => "CHANGE_KIND_RULES",
             Self::RollingUpdate => "CHANGE_KIND_ROLLING_UPDATE",
@@ -3655,7 +3638,6 @@ impl ChangeKind {
             "CHANGE_KIND_TEARDOWN" => Some(Self::Teardown),
             "CHANGE_KIND_DRAIN" => Some(Self::Drain),
             "CHANGE_KIND_UNDRAIN" => Some(Self::Undrain),
-            "CHANGE_KIND_CAPACITY" => Some(Self::Capacity),
             "CHANGE_KIND_ROLLOUT" => Some(Self::Rollout),
             "CHANGE_KIND_RULES" => Some(Self::Rules),
             "CHANGE_KIND_ROLLING_UPDATE" => Some(Self::RollingUpdate),

@@ -76,10 +76,9 @@ static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
     grpc("/trimtab.v1.Routing/Teardown", Deploy, Change, "trimtab teardown")
         .post("/api/v1/services/{service}/teardown", changes::teardown),
     grpc("/trimtab.v1.Routing/AdjustInstance", Deploy, Change,
-        "trimtab instance drain, undrain or capacity")
+        "trimtab instance drain or undrain")
         .post("/api/v1/services/{service}/instances/{instance}/drain", changes::drain)
-        .post("/api/v1/services/{service}/instances/{instance}/undrain", changes::undrain)
-        .post("/api/v1/services/{service}/instances/{instance}/capacity", changes::capacity),
+        .post("/api/v1/services/{service}/instances/{instance}/undrain", changes::undrain),
     grpc("/trimtab.v1.Routing/Forget", Operate, Change, "trimtab forget")
         .post("/api/v1/services/{service}/forget", changes::forget),
 

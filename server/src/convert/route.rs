@@ -11,7 +11,6 @@ use trimtab_registry::command::{
 use trimtab_registry::deploy::KnownDeploy;
 use trimtab_registry::group::GroupState;
 use trimtab_registry::history::{ChangeKind, RouteChange};
-use trimtab_registry::instance::Capacity;
 use trimtab_registry::limits::GROUPS_MAX;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::rejection::Invalid;
@@ -137,7 +136,6 @@ pub(crate) fn change(change: &RouteChange) -> v1::RouteChange {
         ChangeKind::Teardown => v1::ChangeKind::Teardown,
         ChangeKind::Drain => v1::ChangeKind::Drain,
         ChangeKind::Undrain => v1::ChangeKind::Undrain,
-        ChangeKind::Capacity => v1::ChangeKind::Capacity,
         ChangeKind::RollingUpdate => v1::ChangeKind::RollingUpdate,
         ChangeKind::Rollout => v1::ChangeKind::Rollout,
     };
@@ -373,22 +371,13 @@ pub(crate) fn parse_adjust(
     identity: Identity,
     at: Timestamp,
 ) -> Result<AdjustInstance, Invalid> {
-    use v1::adjust_instance_request::Adjustment as WireAdjustment;
-
-    let adjustment = match request.adjustment {
-        Some(WireAdjustment::Drain(true)) => {
+    let adjustment = match request.drain {
+        Some(true) => {
             let parse = |wire| parse_duration("drain_for", &wire);
             Adjustment::Drain(request.drain_for.map(parse).transpose()?)
         }
-        Some(WireAdjustment::Drain(false)) => Adjustment::Undrain,
-        // A capacity of 0 clears the override and restores the registered capacity.
-        Some(WireAdjustment::Capacity(0)) => Adjustment::Capacity(None),
-        Some(WireAdjustment::Capacity(capacity)) => {
-            Adjustment::Capacity(Some(Capacity::new(capacity)?))
-        }
-        None => {
-            return Err(Invalid::new("adjustment", "", "must be drain or capacity"));
-        }
+        Some(false) => Adjustment::Undrain,
+        None => return Err(Invalid::new("drain", "", "must be set")),
     };
 
     Ok(AdjustInstance {

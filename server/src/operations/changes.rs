@@ -201,7 +201,7 @@ impl Operations {
         }
     }
 
-    /// Drains or undrains an instance, or overrides its capacity.
+    /// Drains or undrains an instance.
     pub(crate) async fn adjust_instance(
         &self,
         client: Principal,

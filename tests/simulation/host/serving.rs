@@ -289,10 +289,7 @@ impl Host {
                 revision: service.route_revision().0,
                 route: format_route(service.route()?),
                 policy: service.route()?.policy,
-                instances: service
-                    .instances()
-                    .map(|instance| instance.id().clone())
-                    .collect(),
+
                 groups: groups.collect(),
             })
         });

@@ -34,12 +34,12 @@ test('probes and the proxy track the cluster lifecycle', async (t) => {
     const first = replicas[(await used()) - 1];
     await first.kill();
     assert.notEqual(await used(), first.id);
-    const change = { capacity: 7, request_id: 'once' };
+    const change = { force: true, request_id: 'once' };
     await until(
       'the change',
-      async () => (await api('services/pay/instances/v1-1/capacity', change)).status === 200,
+      async () => (await api('services/pay/instances/v1-1/drain', change)).status === 200,
     );
-    assert.equal((await registry.cli('status', 'pay')).instances[0].capacity_override, 7);
+    assert.equal((await registry.cli('status', 'pay')).instances[0].drained_by_operator, true);
     survivor = replicas.find((replica) => replica !== first);
   });
 

@@ -64,6 +64,10 @@ pub(super) struct ServerArgs {
     #[arg(long)]
     zone: Option<String>,
 
+    /// Relative weight within the group
+    #[arg(long, hide = true, default_value_t = 100)]
+    capacity: u32,
+
     /// Don't register, and exit without draining, like many servers that run in Pods
     #[arg(long, conflicts_with = "zone")]
     no_register: bool,
@@ -151,6 +155,7 @@ async fn serve(
         .instance(args.service)
         .group(args.group)
         .id(&args.id)
+        .capacity(args.capacity)
         .shutdown_on(stopping.cancelled_owned())
         .bind(args.listen)
         .await?;

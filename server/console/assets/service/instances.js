@@ -34,7 +34,7 @@ const SORTING = sortingBy({
   Status: ({ status }) => Object.keys(TONES).indexOf(status),
   Address: ({ address }) => address,
   Zone: ({ zone }) => zone,
-  Capacity: ({ capacity, capacity_override }) => capacity_override ?? capacity,
+  Capacity: ({ capacity }) => capacity,
   Errors: ({ errors }) => errors,
 });
 
@@ -134,7 +134,7 @@ function row(status, instance) {
       ],
       h('code', {}, instance.address),
       instance.zone || NO_VALUE,
-      count(instance.capacity_override ?? instance.capacity),
+      count(instance.capacity),
       hasRequests ? h('span', { class: errors > 0 && 'over' }, count(errors)) : NO_VALUE,
       actionButton((instance.drained_by_operator ? undrain : drain)(status.service, id), 'small'),
     ],

@@ -1,4 +1,4 @@
-//! Applies operator drains and capacity overrides to instances.
+//! Applies operator drains to instances.
 
 use crate::apply::drains::DrainLifetime;
 use crate::apply::routing::check_expected_revision;
@@ -87,7 +87,6 @@ impl Service {
     /// Applies an adjustment and records it in the history. Returns no events for a no-op.
     fn adjust(&mut self, at: Revision, request: &AdjustInstance) -> Result<Vec<Event>, Rejection> {
         let id = &request.instance;
-        let mut description = id.to_string();
         let (kind, is_changed) = match request.adjustment {
             Adjustment::Drain(duration) => {
                 let lifetime = duration.map_or(DrainLifetime::Indefinite, DrainLifetime::Timed);
@@ -99,18 +98,6 @@ impl Service {
                 (ChangeKind::Drain, effect == Effect::Changed)
             }
             Adjustment::Undrain => (ChangeKind::Undrain, self.drains.remove(id).is_some()),
-            Adjustment::Capacity(capacity) => {
-                let declared = self
-                    .instance(id)
-                    .map(|instance| instance.declared_capacity());
-                let new_capacity = capacity.or(declared).unwrap_or_default().get();
-                description = format!("{id}: {new_capacity}");
-
-                let is_changed = self
-                    .instance(id)
-                    .is_some_and(|instance| instance.capacity_override != capacity);
-                (ChangeKind::Capacity, is_changed)
-            }
         };
         if !is_changed {
             return Ok(Vec::new());
@@ -119,13 +106,10 @@ impl Service {
         let is_drained = self.drains.contains_key(id);
         let lease_event = self.edit_instance(id, |instance| {
             instance.force_drained = is_drained;
-            if let Adjustment::Capacity(capacity) = request.adjustment {
-                instance.capacity_override = capacity;
-            }
         });
 
         self.revision = at;
-        self.record_change(at, kind, description, &request.change);
+        self.record_change(at, kind, id.to_string(), &request.change);
         Ok(lease_event.into_iter().chain(self.change_event()).collect())
     }
 }

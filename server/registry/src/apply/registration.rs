@@ -439,10 +439,8 @@ fn insert_instance(
         let key = old_instance.lease_key(&service.name);
         events.push(Event::LeaseEnded { key });
 
-        // Re-registering in the same group preserves the capacity override and the not-ready
-        // timestamp.
+        // Re-registering in the same group preserves the not-ready timestamp.
         if old_instance.group() == instance.group() {
-            instance.capacity_override = old_instance.capacity_override;
             instance.not_ready = old_instance.not_ready.as_ref().map(|old| {
                 Box::new(NotReady {
                     since: old.since,

@@ -411,8 +411,8 @@ fn upsert_instance(
     let attributes = service.share_attributes(&new.id, request.attributes(new));
 
     let before = service.remove_instance(&new.id, request.at);
-    // An update within a group preserves the lease, capacity override and status timestamps. An
-    // instance that changes groups is treated as new.
+    // An update within a group preserves the lease and status timestamps. An instance that changes
+    // groups is treated as new.
     let in_same_group = before.as_ref().filter(|old| *old.group() == new.group);
 
     let member = BatchInstance {
@@ -423,7 +423,6 @@ fn upsert_instance(
     let since = in_same_group.map_or(at, |old| old.lease);
     let mut instance = Instance::new(member, Process::default(), attributes, since);
     instance.is_torn_down = is_torn_down;
-    instance.capacity_override = in_same_group.and_then(|old| old.capacity_override);
     if new.status == Status::Suspect {
         instance.suspect_since = in_same_group
             .and_then(|old| old.suspect_since())

@@ -10,7 +10,7 @@ use crate::model::command::{
     SyncInstances, Target, Teardown, TeardownTarget, Undo, UpdateRollout,
 };
 use crate::model::deploy::KnownDeploy;
-use crate::model::instance::{BatchInstance, Capacity, DeclaredStatus, InstanceSpec, LeaseKey};
+use crate::model::instance::{BatchInstance, DeclaredStatus, InstanceSpec, LeaseKey};
 use crate::model::route::{BasisPoints, Weights};
 use crate::model::rule::{Rule, Rules};
 use crate::model::text::Author;
@@ -283,9 +283,6 @@ pub(crate) struct AdjustmentFields {
     drain_for: Option<u64>,
     #[prost(bool, tag = 3)]
     undrain: bool,
-    /// The capacity override, or 0 to clear it.
-    #[prost(uint32, optional, tag = 4)]
-    capacity: Option<u32>,
     #[prost(int64, optional, tag = 5)]
     drain_process: Option<i64>,
 }
@@ -304,21 +301,19 @@ impl Field<AdjustmentFields> for Adjustment {
             }
             Self::DrainProcess(process) => wire.drain_process = Some(*process),
             Self::Undrain => wire.undrain = true,
-            Self::Capacity(capacity) => wire.capacity = Some(capacity.map_or(0, Capacity::get)),
         }
         wire
     }
 
     fn from_wire(wire: AdjustmentFields) -> Result<Self, DecodeError> {
-        match wire.capacity {
-            Some(0) => Ok(Self::Capacity(None)),
-            Some(capacity) => Ok(Self::Capacity(Some(Field::from_wire(capacity)?))),
-            None if wire.drain => Ok(Self::Drain(Field::from_wire(wire.drain_for)?)),
-            None if wire.undrain => Ok(Self::Undrain),
-            None => wire
-                .drain_process
+        if wire.drain {
+            Ok(Self::Drain(Field::from_wire(wire.drain_for)?))
+        } else if wire.undrain {
+            Ok(Self::Undrain)
+        } else {
+            wire.drain_process
                 .map(Self::DrainProcess)
-                .ok_or_else(|| unknown("Adjustment")),
+                .ok_or_else(|| unknown("Adjustment"))
         }
     }
 }

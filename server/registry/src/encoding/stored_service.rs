@@ -10,7 +10,7 @@ use crate::model::drain::Drain;
 use crate::model::group::Group;
 use crate::model::history::RouteChange;
 use crate::model::instance::shared_attributes::{Attributes, SharedAttributes};
-use crate::model::instance::{Capacity, DeclaredStatus, Instance, Metadata, NotReady};
+use crate::model::instance::{DeclaredStatus, Instance, Metadata, NotReady};
 use crate::model::limits::{DRAINS_MAX, GROUPS_MAX, HISTORY_MAX, INSTANCES_MAX, REQUESTS_MAX};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
 use crate::model::request_record::RequestRecord;
@@ -53,7 +53,6 @@ pub(crate) struct StoredInstance {
     pub(crate) address_since: Revision,
     pub(crate) lease: Revision,
     pub(crate) suspect_since: Option<Revision>,
-    pub(crate) capacity_override: Option<Capacity>,
     pub(crate) declared_status: DeclaredStatus,
     pub(crate) force_drained: bool,
     pub(crate) is_torn_down: bool,
@@ -110,7 +109,6 @@ impl StoredInstance {
             address_since: instance.address_since,
             lease: instance.lease,
             suspect_since: instance.suspect_since(),
-            capacity_override: instance.capacity_override,
             declared_status: instance.declared_status,
             force_drained: instance.force_drained,
             is_torn_down: instance.is_torn_down,
@@ -132,7 +130,6 @@ impl StoredInstance {
             address_since: self.address_since,
             lease: self.lease,
             suspect_since: self.suspect_since.unwrap_or_default(),
-            capacity_override: self.capacity_override,
             declared_status: self.declared_status,
             force_drained: self.force_drained,
             is_torn_down: self.is_torn_down,

@@ -7,9 +7,7 @@ use std::time::Duration;
 use prost::bytes::Bytes;
 
 use crate::model::deploy::KnownDeploy;
-use crate::model::instance::{
-    BatchInstance, Capacity, DeclaredStatus, InstanceSpec, LeaseKey, Ttl,
-};
+use crate::model::instance::{BatchInstance, DeclaredStatus, InstanceSpec, LeaseKey, Ttl};
 use crate::model::name::{GroupName, InstanceId, ServiceName};
 use crate::model::policy::RoutePolicy;
 use crate::model::revision::Revision;
@@ -47,7 +45,7 @@ pub enum Command {
     Rollback(Rollback),
     /// Retire a group and stop its instances.
     Teardown(Teardown),
-    /// Drain an instance, or change its capacity.
+    /// Drain or undrain an instance.
     AdjustInstance(AdjustInstance),
     /// Register several instances with the same attributes.
     RegisterBatch(RegisterBatch),
@@ -410,7 +408,7 @@ pub struct Revoke {
     pub change: Change,
 }
 
-/// Overrides an instance's reported status or capacity.
+/// Overrides an instance's reported status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdjustInstance {
     /// The service name.
@@ -435,8 +433,6 @@ pub enum Adjustment {
     DrainProcess(i64),
     /// End the drain, reverting to the instance's reported status.
     Undrain,
-    /// Override the capacity, or revert to the registered capacity if `None`.
-    Capacity(Option<Capacity>),
 }
 
 /// Starts a rollout that spans one or more services.

@@ -41,8 +41,6 @@ pub enum ChangeKind {
     Drain,
     /// An instance was undrained.
     Undrain,
-    /// An instance's capacity changed.
-    Capacity,
     /// A rollout changed state without changing the weights.
     Rollout,
     /// A source started a rolling update of an active group.
@@ -100,7 +98,6 @@ impl fmt::Display for RouteChange {
             ChangeKind::Teardown => "a teardown",
             ChangeKind::Drain => "a drain",
             ChangeKind::Undrain => "an undrain",
-            ChangeKind::Capacity => "a capacity change",
             ChangeKind::Rollout => "a rollout state change",
             ChangeKind::RollingUpdate => "a rolling update",
         })?;

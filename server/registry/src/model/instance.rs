@@ -189,7 +189,7 @@ impl From<InstanceSpec> for BatchInstance {
     }
 }
 
-/// A registered instance, including its lease and any operator overrides.
+/// A registered instance, including its lease and any drain.
 ///
 /// Instances are shared with published views, so updates are copy-on-write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -205,8 +205,6 @@ pub struct Instance {
     /// The revision at which the instance became SUSPECT, or 0 if it isn't. Using a sentinel
     /// instead of an `Option` saves 8 bytes.
     pub(crate) suspect_since: Revision,
-    /// The capacity set by an operator, if any.
-    pub capacity_override: Option<Capacity>,
     /// The last status that the instance reported.
     pub(crate) declared_status: DeclaredStatus,
     /// Whether an operator drained the instance.
@@ -253,7 +251,6 @@ impl Instance {
             address_since: process.first_lease.map_or(lease, |first| first.min(lease)),
             lease,
             suspect_since: Revision(0),
-            capacity_override: None,
             declared_status: member.status,
             force_drained: false,
             is_torn_down: false,
@@ -313,7 +310,6 @@ impl Instance {
             address_since: _,
             lease: _,
             suspect_since: _,
-            capacity_override: _,
             declared_status: _,
             force_drained: _,
             is_torn_down: _,
@@ -411,21 +407,14 @@ impl Instance {
         (self.suspect_since.0 > 0).then_some(self.suspect_since)
     }
 
-    /// Returns the registered capacity, ignoring any override.
-    pub fn declared_capacity(&self) -> Capacity {
-        self.attributes.shared.capacity
-    }
-
     /// Returns how long the lease lasts without a keepalive.
     pub fn ttl(&self) -> Ttl {
         self.attributes.shared.ttl
     }
 
-    /// Returns the operator's capacity override if there is one, or else the registered capacity.
+    /// Returns the instance's relative weight within its group.
     pub fn capacity(&self) -> u32 {
-        self.capacity_override
-            .unwrap_or(self.attributes.shared.capacity)
-            .get()
+        self.attributes.shared.capacity.get()
     }
 
     /// Returns the key that identifies the instance's lease.

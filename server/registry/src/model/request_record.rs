@@ -3,7 +3,6 @@
 use std::fmt;
 
 use crate::model::command::{Adjustment, Share, Target, TeardownTarget, Undo};
-use crate::model::instance::Capacity;
 use crate::model::name::{GroupName, InstanceId};
 use crate::model::notice::Notice;
 use crate::model::policy::RoutePolicy;
@@ -124,10 +123,6 @@ impl fmt::Display for Operation {
                 write!(f, "a drain of instance {id}")
             }
             Self::Adjust(id, Adjustment::Undrain) => write!(f, "an undrain of instance {id}"),
-            Self::Adjust(id, Adjustment::Capacity(capacity)) => match capacity.map(Capacity::get) {
-                Some(capacity) => write!(f, "capacity {capacity} for instance {id}"),
-                None => write!(f, "a capacity reset for instance {id}"),
-            },
         }
     }
 }

@@ -4,9 +4,7 @@ use trimtab_registry::command::{Adjustment, Command};
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::Revision;
 
-use crate::world::{
-    Undo, World, adjust, canary, capacity, change, rollback, service, shift, teardown, to,
-};
+use crate::world::{Undo, World, adjust, canary, change, rollback, service, shift, teardown, to};
 
 fn expecting(command: &Command, revision: Revision) -> Command {
     let mut command = command.clone();
@@ -29,7 +27,6 @@ fn every_change_carries_expected_revision_actor_and_reason() {
         rollback("s", Undo::Group(None)),
         adjust("s", "v1-0", Adjustment::Drain(None)),
         adjust("s", "v1-0", Adjustment::Undrain),
-        adjust("s", "v1-0", Adjustment::Capacity(Some(capacity(50)))),
         teardown("s", "v2", change()),
     ] {
         let current = world.route_revision("s");

@@ -59,7 +59,7 @@ fn commands() -> Vec<Command> {
         rollback("catalog", Undo::Since(Revision(300))),
         teardown("catalog", "v1", forced()),
         adjust("catalog", "a", Adjustment::Drain(None)),
-        adjust("catalog", "a", Adjustment::Capacity(Some(capacity(200)))),
+        adjust("catalog", "a", Adjustment::Undrain),
         register_batch("catalog", &[spec("v1", "a"), spec("v1", "b")]),
         forget(&["catalog", "cart"]),
         revoke("spiffe://trimtab/service/cart", false),

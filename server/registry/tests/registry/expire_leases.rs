@@ -1,6 +1,6 @@
 //! Tests for lease expiry. The leader's decision only applies if the lease hasn't changed since.
 
-use trimtab_registry::command::{Adjustment, ExpireLeases, Expiry};
+use trimtab_registry::command::{ExpireLeases, Expiry};
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{LeaseKey, Status};
 use trimtab_registry::outcome::{ExpiryResult, Outcome};
@@ -158,17 +158,6 @@ fn number_of_leases_in_a_command_is_limited() {
         matches!(&rejection, Rejection::Invalid(invalid) if invalid.field == "leases"),
         "{rejection}"
     );
-}
-
-#[test]
-fn capacity_override_ends_with_the_lease() {
-    let (mut world, key, since) = suspected();
-    let half = Adjustment::Capacity(Some(capacity(50)));
-    world.apply(&adjust("s", "v1-0", half)).unwrap();
-    decide(&mut world, expire(&key, since));
-    world.register("s", "v1", "v1-0");
-    let view = world.registry.view(&service("s")).unwrap();
-    assert_eq!(view.instances[0].capacity(), 100);
 }
 
 #[test]

@@ -165,7 +165,7 @@ fn reused_request_id_is_rejected_with_its_original_use() {
         rollback_all(&["s"], Undo::Since(Revision(1)), named("a")),
         teardown("s", "v2", named("a")),
         adjust_with("v1-0", Adjustment::Drain(None), named("a")),
-        adjust_with("v1-0", Adjustment::Capacity(None), named("a")),
+        adjust_with("v1-0", Adjustment::Undrain, named("a")),
         adjust_with("v2-0", Adjustment::Drain(None), named("a")),
     ];
     for (at, first) in content.iter().enumerate() {

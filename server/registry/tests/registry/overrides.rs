@@ -1,4 +1,4 @@
-//! Tests for operator drains and capacity overrides.
+//! Tests for operator drains.
 
 use std::time::Duration;
 
@@ -33,22 +33,6 @@ fn drained_instance_stays_draining_whatever_it_reports() {
         .apply(&adjust("s", "v1-0", Adjustment::Undrain))
         .unwrap();
     assert_eq!(world.status("s", "v1-0"), Some(Status::Ready));
-}
-
-#[test]
-fn capacity_can_be_overridden_and_reset() {
-    let mut world = World::with(&[("v1", 1)]);
-    let effective = |world: &World| {
-        let view = world.registry.view(&service("s")).unwrap();
-        view.instances[0].capacity()
-    };
-    let half = Adjustment::Capacity(Some(capacity(50)));
-    world.apply(&adjust("s", "v1-0", half)).unwrap();
-    assert_eq!(effective(&world), 50);
-    world
-        .apply(&adjust("s", "v1-0", Adjustment::Capacity(None)))
-        .unwrap();
-    assert_eq!(effective(&world), 100);
 }
 
 #[test]
@@ -146,12 +130,7 @@ fn drain_expiry_does_not_cancel_a_newer_drain() {
 #[test]
 fn group_and_instance_changes_are_recorded_in_history() {
     let mut world = World::with(&[("v1", 2), ("v2", 1)]);
-    for adjustment in [
-        Adjustment::Drain(None),
-        Adjustment::Undrain,
-        Adjustment::Capacity(Some(capacity(50))),
-        Adjustment::Capacity(None),
-    ] {
+    for adjustment in [Adjustment::Drain(None), Adjustment::Undrain] {
         world.apply(&adjust("s", "v1-0", adjustment)).unwrap();
     }
     world.apply(&teardown("s", "v2", change())).unwrap();
@@ -164,13 +143,7 @@ fn group_and_instance_changes_are_recorded_in_history() {
         let subject = change.subject.as_deref().unwrap_or_default();
         format!("{:?} {subject}", change.kind)
     });
-    let expected = [
-        "Teardown v2",
-        "Capacity v1-0: 100",
-        "Capacity v1-0: 50",
-        "Undrain v1-0",
-        "Drain v1-0",
-    ];
+    let expected = ["Teardown v2", "Undrain v1-0", "Drain v1-0"];
     assert_eq!(changes.collect::<Vec<_>>(), expected);
     assert_eq!(service.history().len(), 1);
 }

@@ -110,13 +110,11 @@ fn registration_returns_its_lease_and_events() {
 }
 
 #[test]
-fn registration_replaces_the_earlier_one_and_keeps_overrides() {
+fn registration_replaces_the_earlier_one_and_keeps_its_drain() {
     let mut world = World::with(&[("v1", 2)]);
     world
         .apply(&adjust("s", "v1-0", Adjustment::Drain(None)))
         .unwrap();
-    let held = Adjustment::Capacity(Some(capacity(7)));
-    world.apply(&adjust("s", "v1-0", held)).unwrap();
 
     let mut again = spec("v1", "v1-0");
     again.capacity = capacity(300);
@@ -124,13 +122,12 @@ fn registration_replaces_the_earlier_one_and_keeps_overrides() {
     let view = world.registry.view(&service("s")).unwrap();
     assert_eq!(view.instances.len(), 2);
     let instance = &view.instances[0];
-    assert_eq!(instance.declared_capacity().get(), 300);
     assert_eq!(
         (instance.status(), instance.capacity()),
-        (Status::Draining, 7)
+        (Status::Draining, 300)
     );
 
-    // A capacity override ends with the lease, but a drain outlives it.
+    // A drain outlives the lease.
     let lease = world.lease("s", "v1-0");
     world.apply(&deregister(lease)).unwrap();
     world.register("s", "v1", "v1-0");
@@ -141,8 +138,7 @@ fn registration_replaces_the_earlier_one_and_keeps_overrides() {
         (Status::Draining, 100)
     );
 
-    // Registering in a different group clears both the drain and the capacity override.
-    world.apply(&adjust("s", "v1-0", held)).unwrap();
+    // Registering in a different group clears the drain.
     world.register("s", "v2", "v1-0");
     let view = world.registry.view(&service("s")).unwrap();
     let instance = &view.instances[0];

@@ -22,8 +22,6 @@ pub(crate) fn full_world() -> World {
     world
         .apply(&adjust("s", "v1-0", Adjustment::Drain(None)))
         .unwrap();
-    let half = Adjustment::Capacity(Some(capacity(50)));
-    world.apply(&adjust("s", "v1-1", half)).unwrap();
     world.add_instances("ending", "v1", 1);
     world.apply(&teardown("ending", "v1", forced())).unwrap();
     let revoked = revoke("spiffe://trimtab/service/cart", false);

@@ -236,8 +236,6 @@ pub(crate) fn steps() -> impl Strategy<Value = Step> {
         Just(Adjustment::DrainProcess(7)),
         Just(Adjustment::Drain(Some(Duration::from_secs(1)))),
         Just(Adjustment::Undrain),
-        Just(Adjustment::Capacity(None)),
-        (1..=10_000u32).prop_map(|new| Adjustment::Capacity(Some(capacity(new)))),
     ];
     prop_oneof![
         6 => register,

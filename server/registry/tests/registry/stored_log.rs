@@ -9,7 +9,8 @@ use std::{fs, mem};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 use prost::Message;
-use trimtab_registry::command::{Adjustment, Command, ConfirmNotification};
+use trimtab_registry::command::{Command, ConfirmNotification};
+use trimtab_registry::instance::InstanceSpec;
 use trimtab_registry::rollout::Move;
 
 use crate::rollout::{move_request, start};
@@ -128,11 +129,13 @@ fn record_capacity_boundaries(entries: &mut Vec<Entry>) {
     for size in [1, 24, 25, 49, 50, 89, 90, 99, 100] {
         for change in &changes {
             let mut world = World::default();
-            let resize = adjust("s", "b", Adjustment::Capacity(Some(capacity(size))));
+            let sized = InstanceSpec {
+                capacity: capacity(size),
+                ..spec("v2", "b")
+            };
             for command in [
                 &register("s", "v1", "a"),
-                &register("s", "v2", "b"),
-                &resize,
+                &register_spec("s", sized),
                 change,
             ] {
                 entries.push(apply(&mut world, command));

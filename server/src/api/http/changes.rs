@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
-use trimtab_proto::v1::adjust_instance_request::Adjustment;
 use trimtab_proto::v1::rollback_target::Undo;
 use trimtab_proto::v1::service_shift::Target;
 use trimtab_proto::v1::{
@@ -94,13 +93,6 @@ pub(crate) struct Drain {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Undrain {
-    expected_route_revision: Option<u64>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Capacity {
-    capacity: u32,
     expected_route_revision: Option<u64>,
 }
 
@@ -292,7 +284,7 @@ pub(crate) async fn drain(
 ) -> JsonResult<AdjustInstanceResponse> {
     let request = AdjustInstanceRequest {
         instance_id,
-        adjustment: Some(Adjustment::Drain(true)),
+        drain: Some(true),
         expected_route_revision: change.body.expected_route_revision,
         drain_for: millis(change.body.for_ms),
         ..AdjustInstanceRequest::default()
@@ -307,21 +299,7 @@ pub(crate) async fn undrain(
 ) -> JsonResult<AdjustInstanceResponse> {
     let request = AdjustInstanceRequest {
         instance_id,
-        adjustment: Some(Adjustment::Drain(false)),
-        expected_route_revision: change.body.expected_route_revision,
-        ..AdjustInstanceRequest::default()
-    };
-    adjust(&components, change, request).await
-}
-
-pub(crate) async fn capacity(
-    State(components): State<Components>,
-    Instance(instance_id): Instance,
-    change: Change<Capacity>,
-) -> JsonResult<AdjustInstanceResponse> {
-    let request = AdjustInstanceRequest {
-        instance_id,
-        adjustment: Some(Adjustment::Capacity(change.body.capacity)),
+        drain: Some(false),
         expected_route_revision: change.body.expected_route_revision,
         ..AdjustInstanceRequest::default()
     };

@@ -113,13 +113,11 @@ impl Step {
 }
 
 /// Returns whether an instance change is routine, meaning that no command waits for callers to
-/// acknowledge it. Removals, drains and operator overrides are not routine.
+/// acknowledge it. Removals, drains and undrains are not routine.
 fn is_routine_change(before: Option<&Arc<Instance>>, after: Option<&Arc<Instance>>) -> bool {
-    let set_by_operator =
-        |instance: &Instance| (instance.force_drained, instance.capacity_override);
     after.is_some_and(|after| {
         after.status() != Status::Draining
-            && before.is_none_or(|before| set_by_operator(before) == set_by_operator(after))
+            && before.is_none_or(|before| before.force_drained == after.force_drained)
     })
 }
 

@@ -238,7 +238,6 @@ impl SourceWriter {
             let status = sent.status;
             *sent = convert::instance(&stored);
             sent.status = status;
-            sent.capacity = stored.declared_capacity().get();
             wire.tls = stored.tls_identity().is_some();
         }
         Some(wire)

@@ -119,9 +119,6 @@ fn describe_instance(instance: &Instance, load: &ServiceLoad) -> InstanceDetail 
         ttl: has_lease.then(|| convert::duration(ttl)),
         origin: instance.origin().map(convert::origin),
         drained_by_operator: instance.force_drained,
-        capacity_override: instance
-            .capacity_override
-            .map_or(0, |capacity| capacity.get()),
     }
 }
 

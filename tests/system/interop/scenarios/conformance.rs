@@ -39,7 +39,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     switches(&fixture);
     release_churn(&mut fixture);
     fixture.call(&[Kind::Dns], installs);
-    capacity(&fixture);
+    capacity(&mut fixture);
     draining(&fixture);
     release_outage(&mut fixture);
     replica_outage(&mut fixture);
@@ -111,10 +111,10 @@ fn release_churn(fixture: &mut Fixture) {
 }
 
 /// Gives one of v1's two instances three times the other's capacity.
-fn capacity(fixture: &Fixture) {
+fn capacity(fixture: &mut Fixture) {
+    restart_with_capacity(fixture, "300");
     // The default least-loaded policy doesn't split traffic in exact proportion to capacity.
     fixture.admin.use_round_robin();
-    fixture.admin.adjust("v1-1", Adjustment::Capacity(300));
     let since = soon();
     let what = "traffic to an instance with 75% of the capacity";
     table::row(what, &fixture.callers, |caller| {
@@ -123,7 +123,14 @@ fn capacity(fixture: &Fixture) {
             call.instance.as_deref() == Some("v1-1")
         })
     });
-    fixture.admin.adjust("v1-1", Adjustment::Capacity(0));
+    restart_with_capacity(fixture, "100");
+}
+
+fn restart_with_capacity(fixture: &mut Fixture, capacity: &str) {
+    fixture.instances.stop("v1-1");
+    fixture
+        .instances
+        .start(&fixture.admin, "v1", "v1-1", &["--capacity", capacity]);
 }
 
 fn draining(fixture: &Fixture) {

@@ -9,7 +9,7 @@ use std::mem;
 
 use trimtab_registry::command::Register;
 use trimtab_registry::event::{Event, InstanceChangeKind};
-use trimtab_registry::instance::{Capacity, Instance, Metadata, Ttl};
+use trimtab_registry::instance::{Instance, Metadata, Ttl};
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 
 /// When the `newer` set reaches this size, it replaces the `older` set. Together, they remember
@@ -24,7 +24,7 @@ pub struct RegistrationKey<'a> {
     address: &'a Address,
     group: &'a GroupName,
     zone: &'a Zone,
-    capacity: Capacity,
+    capacity: u32,
     metadata: Metadata,
     ttl: Ttl,
     tls_identity: Option<&'a TlsIdentity>,
@@ -47,7 +47,7 @@ impl<'a> RegistrationKey<'a> {
             address: instance.address(),
             group: instance.group(),
             zone: instance.zone(),
-            capacity: instance.declared_capacity(),
+            capacity: instance.capacity(),
             metadata: instance.metadata(),
             ttl: instance.ttl(),
             tls_identity: instance.tls_identity(),
@@ -62,7 +62,7 @@ impl<'a> RegistrationKey<'a> {
             address,
             group: &request.instance.group,
             zone: &request.instance.zone,
-            capacity: request.instance.capacity,
+            capacity: request.instance.capacity.get(),
             metadata: request.instance.metadata.clone(),
             ttl: request.ttl,
             tls_identity: request.instance.tls_identity.as_ref(),
