@@ -92,14 +92,6 @@ pub(crate) trait Client: Send + Sync {
         ttl: Duration,
     ) -> Result<Lease>;
 
-    /// Registers instances in one request.
-    async fn register_batch(
-        &self,
-        connection: usize,
-        instances: &[Instance],
-        ttl: Duration,
-    ) -> Result<()>;
-
     async fn deregister(&self, _connection: usize, _lease: &Lease) -> Result<()> {
         Err(Error::Unsupported)
     }

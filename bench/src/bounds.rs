@@ -61,7 +61,6 @@ const REGISTER_64: RowKey<'static> = row("register", "1 replica, 64 in flight", 
 const REGISTER_512: RowKey<'static> = row("register", "1 replica, 512 in flight", RATE);
 const REGISTER_3_64: RowKey<'static> = row("register-3", "3 replicas, 64 in flight", RATE);
 const REGISTER_3_512: RowKey<'static> = row("register-3", "3 replicas, 512 in flight", RATE);
-const REGISTER_MANY: RowKey<'static> = row("register-3", "3 replicas, batches of 100", RATE);
 const KEEPALIVE: RowKey<'static> = row("keepalive", "1 replica", RATE);
 const KEEPALIVE_3: RowKey<'static> = row("keepalive-3", "3 replicas", RATE);
 const KEEPALIVE_LOG: RowKey<'static> = row("keepalive-3", "3 replicas", keepalive::LOG_ENTRIES);
@@ -86,8 +85,6 @@ const BOUNDS: &[Bound] = &[
     // Measured at 2.4 to 3.6 times the throughput of etcd 3.7.
     bound(REGISTER_3_64, Above(Times(2.0, "etcd"))),
     bound(REGISTER_3_512, Above(Times(2.0, "etcd"))),
-    // Trimtab gives each instance its own lease and log entry, while an etcd batch shares them.
-    bound(REGISTER_MANY, Above(Times(0.8, "etcd"))),
     bound(KEEPALIVE, Above(Times(5.0, "etcd"))),
     bound(KEEPALIVE_3, Above(Times(5.0, "etcd"))),
     bound(KEEPALIVE_LOG, Below(Fixed(1.0))),

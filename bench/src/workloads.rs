@@ -48,7 +48,7 @@ const ALL_BACKENDS: &[&str] = &["null", "trimtab", "etcd"];
 pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "register",
-        description: "registration throughput at 1, 64 and 512 concurrent requests, and in batches of 100",
+        description: "registration throughput at 1, 64 and 512 concurrent requests",
         backends: ALL_BACKENDS,
         run: |trial| Box::pin(register::run(trial, 1)),
     },
@@ -204,11 +204,10 @@ impl<'a> Trial<'a> {
     }
 
     /// Records throughput and server CPU per operation for a closed loop.
-    fn record_loop(&mut self, case: &str, result: &ClosedLoop, operations_per_request: usize) {
-        let rate = result.rate() * operations_per_request as f64;
-        let operations = result.requests as f64 * operations_per_request as f64;
+    fn record_loop(&mut self, case: &str, result: &ClosedLoop) {
+        let operations = result.requests as f64;
         let cpu = result.server_cpu.as_secs_f64() * 1e6 / operations.max(1.0);
-        self.record(case, RATE, rate);
+        self.record(case, RATE, result.rate());
         self.record(case, "server CPU per operation (us)", cpu);
     }
 }

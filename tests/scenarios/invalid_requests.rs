@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use tonic::Code;
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_proto::v1::{
-    ChangeOptions as WireOptions, GetRouteRequest, GroupWeight, Instance, OtherInstance,
-    RegisterRequest, ServiceShift as WireShift, ShiftRequest, Weights, service_shift,
+    ChangeOptions as WireOptions, GetRouteRequest, GroupWeight, Instance, RegisterRequest,
+    ServiceShift as WireShift, ShiftRequest, Weights, service_shift,
 };
 use trimtab_tests::cluster::Cluster;
 
@@ -88,15 +88,6 @@ async fn invalid_registration_error_identifies_the_field() {
         change(request.instance.as_mut().expect("set"));
         request
     };
-    let other = |id: &str, address: &str| OtherInstance {
-        id: id.to_owned(),
-        address: address.to_owned(),
-        status: 0,
-    };
-    let beside = |other| RegisterRequest {
-        others: vec![other],
-        ..good.clone()
-    };
     let seconds = |seconds| RegisterRequest {
         ttl: Some(prost_types::Duration { seconds, nanos: 0 }),
         ..good.clone()
@@ -139,15 +130,6 @@ async fn invalid_registration_error_identifies_the_field() {
             },
         ),
         ("instance.id", with(&|i| i.id = String::new())),
-        ("others.id", beside(other("", "127.0.0.1:1"))),
-        ("others.address", beside(other("b", "127.0.0.1"))),
-        (
-            "requests",
-            RegisterRequest {
-                others: vec![other("b", "127.0.0.1:1"); 1_000],
-                ..good.clone()
-            },
-        ),
         ("instance.group", with(&|i| i.group = "-v1".to_owned())),
         (
             "instance.address",
@@ -335,4 +317,23 @@ async fn invalid_shift_error_identifies_the_field() {
         .await
         .expect_err("unknown");
     assert_eq!(rejected.code(), Code::NotFound);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn change_above_1_mib_is_rejected() {
+    let cluster = Cluster::start(1).await;
+    for (kib, expected) in [(1_000, Code::InvalidArgument), (1_050, Code::OutOfRange)] {
+        let mut large = instance("a", "v1");
+        large
+            .metadata
+            .insert("key".to_owned(), "x".repeat(kib << 10));
+        let request = RegisterRequest {
+            service: "catalog".to_owned(),
+            instance: Some(large),
+            ..RegisterRequest::default()
+        };
+
+        let rejected = cluster.registration(1).register(request).await;
+        assert_eq!(rejected.expect_err("too large").code(), expected);
+    }
 }

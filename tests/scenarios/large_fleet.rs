@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use trimtab_proto::v1::watch_request::Kind;
-use trimtab_proto::v1::{GroupLoad, Instance, LoadReports, RegisterBatchRequest, RegisterRequest};
+use trimtab_proto::v1::{GroupLoad, Instance, LoadReports, RegisterRequest};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::harness::Harness;
@@ -75,13 +75,7 @@ async fn error_rate_alarm_fires_between_refreshes() {
     let flags = [format!("--http={http}")];
     let cluster = Harness::replicas(1).flags(&flags).start().await;
     let requests: Vec<_> = (0..SERVICES).map(registration).collect();
-    for batch in requests.chunks(500) {
-        let request = RegisterBatchRequest {
-            requests: batch.to_vec(),
-        };
-        let response = cluster.registration(1).register_batch(request).await;
-        response.expect("registered");
-    }
+    cluster.register_all(1, requests).await;
 
     // Keep breaking services, so that it doesn't matter when the refreshes happen.
     let mut watch = Watch::open(&cluster, 1, "web").await;

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use tonic::Code;
-use trimtab_proto::v1::{
-    Instance, InstanceStatus, RegisterBatchRequest, RegisterRequest, ResolveRequest, View,
-};
+use trimtab_proto::v1::{Instance, InstanceStatus, RegisterRequest, ResolveRequest, View};
 use trimtab_registry::instance::{CAPACITY_MAX, METADATA_PAIRS_MAX};
 use trimtab_registry::limits::{INSTANCES_MAX, SERVICE_METADATA_BYTES_MAX};
 use trimtab_registry::name::{
@@ -71,11 +69,7 @@ async fn view_above_4_mib_reaches_a_client_with_the_documented_limit() {
             }),
             ..RegisterRequest::default()
         });
-        let request = RegisterBatchRequest {
-            requests: instances.collect(),
-        };
-        let registered = cluster.registration(1).register_batch(request).await;
-        registered.expect("registered");
+        cluster.register_all(1, instances.collect()).await;
     }
     let request = || ResolveRequest {
         service: "catalog".to_owned(),

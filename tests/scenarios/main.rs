@@ -38,7 +38,6 @@ mod mass_expiry;
 mod members;
 mod policy;
 mod recovery;
-mod register_batch;
 mod response_features;
 mod roles;
 mod rollout_plan;

@@ -55,7 +55,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("trimtab.v1.Registration/Deregister", REGISTERS),
     ("trimtab.v1.Registration/Keepalive", REGISTERS),
     ("trimtab.v1.Registration/Register", REGISTERS),
-    ("trimtab.v1.Registration/RegisterBatch", REGISTERS),
     ("trimtab.v1.Registration/SetStatus", REGISTERS),
     ("trimtab.v1.Routing/Acks", READS),
     ("trimtab.v1.Routing/AdjustInstance", DEPLOYS),

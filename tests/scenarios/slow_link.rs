@@ -6,7 +6,7 @@ use tokio::time::timeout;
 use trimtab_admin::AdminClient;
 use trimtab_client::Client;
 use trimtab_client::registry::Replicas;
-use trimtab_proto::v1::{Instance, RegisterBatchRequest, RegisterRequest};
+use trimtab_proto::v1::{Instance, RegisterRequest};
 use trimtab_registry::replica::ReplicaId;
 use trimtab_server::node::Node;
 use trimtab_tests::cluster::{Cluster, address_of};
@@ -37,11 +37,7 @@ async fn registry(megabytes: u32) -> Cluster {
                 ..RegisterRequest::default()
             }
         });
-        let request = RegisterBatchRequest {
-            requests: instances.collect(),
-        };
-        let registered = cluster.registration(1).register_batch(request).await;
-        registered.expect("registered");
+        cluster.register_all(1, instances.collect()).await;
     }
     cluster
 }

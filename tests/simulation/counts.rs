@@ -25,8 +25,6 @@ pub(crate) struct Counts {
     pub(crate) reads: u64,
     pub(crate) unanswered: u64,
     pub(crate) undecided: u64,
-    /// Successful batch registrations.
-    pub(crate) batch_registrations: u64,
     pub(crate) expired: u64,
     pub(crate) zone_partitions: u64,
     /// Instances that a rolling update replaced.
@@ -100,7 +98,6 @@ impl Counts {
         self.reads += other.reads;
         self.unanswered += other.unanswered;
         self.undecided += other.undecided;
-        self.batch_registrations += other.batch_registrations;
         self.expired += other.expired;
         self.zone_partitions += other.zone_partitions;
         self.rolled += other.rolled;

@@ -86,7 +86,7 @@ pub(crate) fn check(
                 return Err("a rollback undid a decision about other groups");
             }
         }
-        let is_report = matches!(command, Command::Register(_) | Command::RegisterBatch(_));
+        let is_report = matches!(command, Command::Register(_));
         if is_report && old.route() != new.route() && !would_hold(before, old, at, command) {
             return Err("a reported route would replace one set by an operator");
         }

@@ -1,12 +1,8 @@
 //! Simulated instances, which register, send keepalives, report their status, deregister and crash.
 
-mod machines;
-
 use std::num::NonZeroU32;
 
-use trimtab_registry::command::{
-    Command, Deregister, KnownRoute, Register, RegisterBatch, SetStatus,
-};
+use trimtab_registry::command::{Command, Deregister, KnownRoute, Register, SetStatus};
 use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, LeaseKey, Metadata, Ttl};
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
 use trimtab_registry::outcome::Outcome;
@@ -17,7 +13,6 @@ use trimtab_registry::text::{Identity, Reason};
 use trimtab_registry::timestamp::Timestamp;
 use trimtab_server::raft::entry::encode_command;
 
-use self::machines::Batch;
 use crate::packet::{Node, Outbox, Reply, Request, Response};
 use crate::rng::SimRng;
 
@@ -61,8 +56,6 @@ pub(crate) struct Instance {
     requests: u64,
     /// ID and deadline of the in-flight request.
     waits: Option<(u64, u64)>,
-    /// Colocated instances included in the in-flight registration.
-    batch: Batch,
     /// The highest log index acknowledged to any client when this instance sent its last command.
     pub(crate) requested_after: u64,
     /// The revision that a real client would read from the registry before registering.
@@ -109,7 +102,6 @@ impl Instance {
             replica: rng.replica(replicas),
             requests: 0,
             waits: None,
-            batch: Batch::new(),
             requested_after: 0,
             read_revision: Revision::default(),
             next_renewal: 0,
@@ -145,6 +137,18 @@ impl Instance {
 
     pub(crate) fn release(&self) -> (ServiceName, GroupName) {
         (self.service.clone(), self.group.clone())
+    }
+
+    /// Creates another instance of the same release on this machine, with the same TTL and
+    /// capacity.
+    pub(crate) fn colocated(&self, number: usize, replicas: u64, rng: &mut SimRng) -> Self {
+        let names = (self.service.as_ref(), self.group.as_ref());
+        Self {
+            machine: self.machine,
+            ttl: self.ttl,
+            capacity: self.capacity,
+            ..Self::new(number, names, replicas, rng)
+        }
     }
 
     pub(crate) fn zone(&self) -> &'static str {
@@ -301,9 +305,8 @@ impl Instance {
     }
 
     fn register(&mut self, now: u64, out: &mut Outbox) {
-        let first = self.registration(now);
-        let others = self.batch.iter().map(|(_, own)| own.clone()).collect();
-        self.propose(now, &RegisterBatch { first, others }.into(), out);
+        let command = Command::Register(self.registration(now));
+        self.propose(now, &command, out);
     }
 
     fn propose(&mut self, now: u64, command: &Command, out: &mut Outbox) {

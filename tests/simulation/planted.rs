@@ -22,8 +22,8 @@ pub(crate) enum PlantedBug {
     UnfencedExpiry,
     /// Votes aren't persisted.
     ForgottenVote,
-    /// Only the first instance in a batch registration gets a renewable lease.
-    OneLeasePerBatch,
+    /// The leader doesn't track one in four leases, so they can't be renewed.
+    UntrackedLeases,
     /// All processes register with the same process id.
     SharedProcessId,
     /// Leases never expire.
@@ -87,7 +87,7 @@ impl PlantedBug {
                 "a live instance was removed"
             }
             Self::ForgottenVote | Self::DisksUnchecked => "both leaders in term",
-            Self::OneLeasePerBatch => "that its lease is lost",
+            Self::UntrackedLeases => "that its lease is lost",
             Self::SharedProcessId => "a SUSPECT instance has the address of a newer one",
             Self::LeasesNeverExpire => "exited but is still registered",
             Self::ServesBeforeCaughtUp => "which started after revision",
@@ -119,7 +119,7 @@ impl PlantedBug {
         (PlantedBug::PausesCount, 200),
         (PlantedBug::UnfencedExpiry, 50),
         (PlantedBug::ForgottenVote, 500),
-        (PlantedBug::OneLeasePerBatch, 20),
+        (PlantedBug::UntrackedLeases, 20),
         (PlantedBug::SharedProcessId, 100),
         (PlantedBug::LeasesNeverExpire, 300),
         (PlantedBug::ServesBeforeCaughtUp, 500),

@@ -528,7 +528,6 @@ impl World {
                 }
                 if instance.awaits(response.id) {
                     instance.on_response(self.now, response);
-                    self.notify_batch(number);
                 }
                 self.detect_instance_exit(number);
             }
@@ -568,7 +567,6 @@ impl World {
         match node {
             Node::Instance(number) => {
                 self.fleet[number].read_revision = self.ledger.registry().applied().revision();
-                self.build_batch(number);
                 self.fleet[number].wake(self.now, &mut self.rng, &mut out);
                 self.detect_instance_exit(number);
             }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 use trimtab_admin::AdminClient;
@@ -336,6 +337,24 @@ impl Cluster {
     /// Returns a raw `Registration` client for one replica.
     pub fn registration(&self, id: u64) -> RegistrationClient<Channel> {
         RegistrationClient::new(self.channel(id))
+    }
+
+    /// Sends many registrations to replica `id`, several at a time.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a registration is rejected.
+    pub async fn register_all(&self, id: u64, requests: Vec<RegisterRequest>) {
+        let client = self.registration(id);
+        let register = |request: RegisterRequest| {
+            let mut client = client.clone();
+            async move {
+                client.register(request).await.expect("registered");
+            }
+        };
+        stream::iter(requests)
+            .for_each_concurrent(32, register)
+            .await;
     }
 
     /// Returns a raw `Routing` client for one replica.

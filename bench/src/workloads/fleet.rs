@@ -30,7 +30,7 @@ pub(crate) const OUTAGE_CPU: &str = "leader CPU during outages (% of a core)";
 const REPLICAS: usize = 3;
 const INSTANCES_PER_SERVICE: usize = 10;
 /// Registration concurrency during setup.
-const SETUP_IN_FLIGHT: usize = 16;
+const SETUP_IN_FLIGHT: usize = 128;
 /// The delay depends on when an outage starts relative to the next refresh, so average several.
 const OUTAGES: usize = 10;
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -115,13 +115,11 @@ async fn start_receiver(tasks: &mut JoinSet<Result<()>>, url_file: &Path) -> Res
 
 async fn register(client: &dyn Client, services: &[String]) -> Result<()> {
     let register = |number: usize| async move {
-        let first = number * INSTANCES_PER_SERVICE;
-        let instances: Vec<Instance> = (first..first + INSTANCES_PER_SERVICE)
-            .map(|instance| Instance::for_service(&services[number], instance))
-            .collect();
-        client.register_batch(number, &instances, TTL).await
+        let service = &services[number / INSTANCES_PER_SERVICE];
+        let instance = Instance::for_service(service, number);
+        client.register(number, &instance, TTL).await.map(drop)
     };
-    stream::iter(0..services.len())
+    stream::iter(0..services.len() * INSTANCES_PER_SERVICE)
         .map(register)
         .buffer_unordered(SETUP_IN_FLIGHT)
         .try_collect()

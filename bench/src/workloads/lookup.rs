@@ -38,7 +38,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let result = closed_loop(&cluster, IN_FLIGHT, duration, lookup).await?;
     let received = options.received.load(Relaxed) - received_before;
 
-    trial.record_loop(CASE, &result, 1);
+    trial.record_loop(CASE, &result);
     let bytes = received as f64 / result.requests as f64;
     trial.record(CASE, "response size (B)", bytes);
     Ok(())

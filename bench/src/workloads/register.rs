@@ -1,4 +1,4 @@
-//! Measures registration throughput, individually and in batches of 100.
+//! Measures registration throughput.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,15 +9,13 @@ use super::{Trial, format_replicas};
 use crate::backends::{Client, Lease};
 use crate::closed_loop::closed_loop;
 use crate::error::Result;
-use crate::fixtures::{Instance, PER_SERVICE};
+use crate::fixtures::Instance;
 
 pub(super) const CONNECTIONS: usize = 8;
 /// Longer than a run, so that no lease expires.
 pub(super) const TTL: Duration = Duration::from_secs(600);
 const IN_FLIGHT: [usize; 3] = [1, 64, 512];
 const WARMUP_IN_FLIGHT: usize = 64;
-/// Concurrency for batch registrations.
-const BATCHES_IN_FLIGHT: usize = 8;
 /// Concurrency for [`register_all`].
 const SETUP_IN_FLIGHT: usize = 128;
 
@@ -46,22 +44,13 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
         let request = register_one(format!("one-{in_flight}"));
         let result = closed_loop(&cluster, in_flight, duration, request).await?;
         let case = format!("{}, {in_flight} in flight", format_replicas(servers));
-        trial.record_loop(&case, &result, 1);
+        trial.record_loop(&case, &result);
     }
 
-    let register_batch = move |worker: usize, number: usize| {
-        let numbers = number * PER_SERVICE..(number + 1) * PER_SERVICE;
-        let instances: Vec<_> = numbers.map(|index| Instance::new("many", index)).collect();
-        let client = client.clone();
-        async move { client.register_batch(worker, &instances, TTL).await }
-    };
-    let result = closed_loop(&cluster, BATCHES_IN_FLIGHT, duration, register_batch).await?;
-    let case = format!("{}, batches of {PER_SERVICE}", format_replicas(servers));
-    trial.record_loop(&case, &result, PER_SERVICE);
     Ok(())
 }
 
-/// Registers instances individually, as setup for other workloads.
+/// Registers instances as setup for other workloads.
 pub(super) async fn register_all(
     client: &Arc<dyn Client>,
     instances: impl Iterator<Item = Instance> + Send,

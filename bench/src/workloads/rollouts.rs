@@ -26,7 +26,7 @@ pub(crate) const BASELINE_CPU: &str = "leader CPU without rollouts (% of a core)
 const REPLICAS: usize = 3;
 const PER_GROUP: usize = 10;
 /// Registration concurrency during setup.
-const SETUP_IN_FLIGHT: usize = 16;
+const SETUP_IN_FLIGHT: usize = 128;
 /// How long to wait for a rollout's first analysis results.
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -83,8 +83,8 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
 async fn register(client: &dyn Client, services: &[Service]) -> Result<()> {
     let register = |number: usize| async move {
         // Register the control first, since a service's first group receives all traffic.
-        for group in &services[number].groups {
-            client.register_batch(number, group, TTL).await?;
+        for instance in services[number].groups.iter().flatten() {
+            client.register(number, instance, TTL).await?;
         }
         Ok(())
     };

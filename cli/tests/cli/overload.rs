@@ -18,8 +18,7 @@ use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::routing_client::RoutingClient;
 use trimtab_proto::v1::{
-    AcksRequest, Instance, KeepaliveRequest, LeaseRef, RegisterBatchRequest, RegisterRequest,
-    WatchRequest,
+    AcksRequest, Instance, KeepaliveRequest, LeaseRef, RegisterRequest, WatchRequest,
 };
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::harness::Harness;
@@ -115,7 +114,7 @@ impl Replica {
 
     /// Registers instances with large metadata until the replica uses more than `memory_mib`.
     async fn fill_to(&self, memory_mib: usize) {
-        let mut client = RegistrationClient::new(self.channel("operator/ann"));
+        let client = RegistrationClient::new(self.channel("operator/ann"));
         for batch in 1..200 {
             if self.memory("RssAnon:") > memory_mib {
                 return;
@@ -127,9 +126,18 @@ impl Replica {
                 request.instance.as_mut().unwrap().metadata = pairs.collect();
                 request
             });
-            let requests = requests.collect();
-            let registered = client.register_batch(RegisterBatchRequest { requests });
-            registered.await.unwrap();
+            let register = |request: RegisterRequest| {
+                let mut client = client.clone();
+                async move {
+                    client.register(request).await.unwrap();
+                }
+            };
+            futures_util::StreamExt::for_each_concurrent(
+                tokio_stream::iter(requests),
+                32,
+                register,
+            )
+            .await;
         }
         panic!("failed to reach the target memory usage");
     }

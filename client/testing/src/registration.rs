@@ -6,7 +6,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use trimtab_proto::v1 as wire;
-use wire::register_batch_result::Result as BatchResult;
 use wire::registration_server::Registration;
 
 use crate::discovery::ResponseStream;
@@ -28,22 +27,6 @@ impl Registration for FakeRegistrations {
         let request = request.into_inner();
         let result = self.0.update(|state| state.register(request));
         result.map(Response::new)
-    }
-
-    async fn register_batch(
-        &self,
-        request: Request<wire::RegisterBatchRequest>,
-    ) -> Result<Response<wire::RegisterBatchResponse>, Status> {
-        let requests = request.into_inner().requests;
-        let results = requests.into_iter().map(|request| {
-            let registered = self.0.update(|state| state.register(request));
-            let result = registered.map_or_else(to_rejection, BatchResult::Registered);
-            wire::RegisterBatchResult {
-                result: Some(result),
-            }
-        });
-        let results = results.collect();
-        Ok(Response::new(wire::RegisterBatchResponse { results }))
     }
 
     type KeepaliveStream = ResponseStream<wire::KeepaliveResponse>;
@@ -83,11 +66,4 @@ impl Registration for FakeRegistrations {
         let revision = self.0.update(|state| state.deregister(&request));
         Ok(Response::new(wire::DeregisterResponse { revision }))
     }
-}
-
-fn to_rejection(status: Status) -> BatchResult {
-    BatchResult::Rejected(wire::RegisterError {
-        code: status.code() as u32,
-        message: status.message().to_owned(),
-    })
 }

@@ -271,7 +271,6 @@ impl State {
         }
 
         let ttl = request.ttl.as_ref().and_then(parse).unwrap_or(DEFAULT_TTL);
-        let others = request.others;
         let instance = FakeInstance {
             id: requested.id.clone(),
             group: requested.group.clone(),
@@ -287,32 +286,17 @@ impl State {
         };
 
         let revision = self.change(&request.service, |service| {
-            for other in &others {
-                service.insert_instance(FakeInstance {
-                    id: other.id.clone(),
-                    address: other.address.clone(),
-                    status: initial_status(other.status()),
-                    ..instance.clone()
-                });
-                service.activate_first_group(&other.id);
-            }
             service.insert_instance(instance);
             service.activate_first_group(&requested.id);
         });
 
-        for id in others
-            .into_iter()
-            .map(|other| other.id)
-            .chain([requested.id])
-        {
-            let lease = Lease {
-                number: revision,
-                ttl,
-                keepalives: 0,
-            };
-            self.leases
-                .insert(InstanceKey::new(&request.service, &id), lease);
-        }
+        let lease = Lease {
+            number: revision,
+            ttl,
+            keepalives: 0,
+        };
+        self.leases
+            .insert(InstanceKey::new(&request.service, &requested.id), lease);
 
         let interval = self.keepalive_interval.unwrap_or(ttl / 3);
         Ok(wire::RegisterResponse {

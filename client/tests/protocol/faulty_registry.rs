@@ -103,13 +103,6 @@ impl Registration for Service {
 
     type KeepaliveStream = ResponseStream<wire::KeepaliveResponse>;
 
-    async fn register_batch(
-        &self,
-        _: Request<wire::RegisterBatchRequest>,
-    ) -> Result<Response<wire::RegisterBatchResponse>, Status> {
-        Err(Status::unimplemented("not for this test"))
-    }
-
     async fn keepalive(
         &self,
         request: Request<Streaming<wire::KeepaliveRequest>>,

@@ -1203,8 +1203,6 @@ pub struct RegisterRequest {
     #[prost(message, optional, tag = "3")]
     #[serde(rename = "ttl_ms", serialize_with = "crate::json::milliseconds")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
-    #[prost(message, repeated, tag = "4")]
-    pub others: ::prost::alloc::vec::Vec<OtherInstance>,
     #[prost(fixed64, tag = "5")]
     #[serde(serialize_with = "crate::json::hexadecimal")]
     pub cluster_id: u64,
@@ -1250,17 +1248,6 @@ pub struct KnownRoute {
     pub rollback_weights: ::prost::alloc::vec::Vec<GroupWeight>,
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OtherInstance {
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub address: ::prost::alloc::string::String,
-    #[prost(enumeration = "InstanceStatus", tag = "3")]
-    #[serde(serialize_with = "crate::json::name::<crate::v1::InstanceStatus, _, _>")]
-    pub status: i32,
-}
-#[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegisterResponse {
     #[prost(uint64, tag = "1")]
@@ -1279,44 +1266,6 @@ pub struct RegisterResponse {
     #[prost(fixed64, tag = "5")]
     #[serde(serialize_with = "crate::json::hexadecimal")]
     pub cluster_id: u64,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RegisterBatchRequest {
-    #[prost(message, repeated, tag = "1")]
-    pub requests: ::prost::alloc::vec::Vec<RegisterRequest>,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RegisterBatchResponse {
-    #[prost(message, repeated, tag = "1")]
-    pub results: ::prost::alloc::vec::Vec<RegisterBatchResult>,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RegisterBatchResult {
-    #[prost(oneof = "register_batch_result::Result", tags = "1, 2")]
-    pub result: ::core::option::Option<register_batch_result::Result>,
-}
-/// Nested message and enum types in `RegisterBatchResult`.
-pub mod register_batch_result {
-    #[derive(serde::Serialize)]
-    #[serde(rename_all = "snake_case")]
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Result {
-        #[prost(message, tag = "1")]
-        Registered(super::RegisterResponse),
-        #[prost(message, tag = "2")]
-        Rejected(super::RegisterError),
-    }
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RegisterError {
-    #[prost(uint32, tag = "1")]
-    pub code: u32,
-    #[prost(string, tag = "2")]
-    pub message: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1526,30 +1475,6 @@ pub mod registration_client {
                 .insert(GrpcMethod::new("trimtab.v1.Registration", "Register"));
             self.inner.unary(req, path, codec).await
         }
-        pub async fn register_batch(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RegisterBatchRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RegisterBatchResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/trimtab.v1.Registration/RegisterBatch",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("trimtab.v1.Registration", "RegisterBatch"));
-            self.inner.unary(req, path, codec).await
-        }
         pub async fn keepalive(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::KeepaliveRequest>,
@@ -1643,13 +1568,6 @@ pub mod registration_server {
             request: tonic::Request<super::RegisterRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RegisterResponse>,
-            tonic::Status,
-        >;
-        async fn register_batch(
-            &self,
-            request: tonic::Request<super::RegisterBatchRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RegisterBatchResponse>,
             tonic::Status,
         >;
         /// Server streaming response type for the Keepalive method.
@@ -1783,51 +1701,6 @@ pub mod registration_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RegisterSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/trimtab.v1.Registration/RegisterBatch" => {
-                    #[allow(non_camel_case_types)]
-                    struct RegisterBatchSvc<T: Registration>(pub Arc<T>);
-                    impl<
-                        T: Registration,
-                    > tonic::server::UnaryService<super::RegisterBatchRequest>
-                    for RegisterBatchSvc<T> {
-                        type Response = super::RegisterBatchResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RegisterBatchRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Registration>::register_batch(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RegisterBatchSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -100,7 +100,7 @@ impl Registry {
 
     fn execute(&mut self, at: Position, command: &Command) -> Result<Output, Rejection> {
         match command {
-            Command::Register(request) => self.register(at, request, &[]),
+            Command::Register(request) => self.register(at, request),
             Command::SetStatus(request) => self.set_status(at, request),
             Command::Deregister(request) => Ok(self.deregister(at, request)),
             Command::ExpireLeases(request) => self.expire_leases(at, request),
@@ -108,7 +108,6 @@ impl Registry {
             Command::Rollback(request) => self.rollback(at, request),
             Command::Teardown(request) => self.teardown(at, request),
             Command::AdjustInstance(request) => self.adjust(at, request),
-            Command::RegisterBatch(request) => self.register(at, &request.first, &request.others),
             Command::Forget(request) => self.forget(at, request),
             Command::Revoke(request) => self.revoke(at, request),
             Command::StartRollout(request) => self.start_rollout(at, request),

@@ -40,7 +40,6 @@ static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
 
     grpc("/trimtab.v1.Registration/Register", Register, Change, REGISTER_ACTION)
         .eureka(Post, "/eureka/apps/{app}"),
-    grpc("/trimtab.v1.Registration/RegisterBatch", Register, Change, REGISTER_ACTION),
     grpc("/trimtab.v1.Registration/SetStatus", Register, Change, REGISTER_ACTION)
         .eureka(Put, "/eureka/apps/{app}/{id}/status")
         .eureka(Delete, "/eureka/apps/{app}/{id}/status"),

@@ -1,13 +1,11 @@
-//! Checks whether instance addresses belong to the host that a client connects from.
+//! Checks whether an instance address belongs to the host that a client connects from.
 //!
 //! A client may only take over another service's address if the address is on the client's own
 //! host. The replica resolves hostnames itself, so the client can't influence the result.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -20,64 +18,31 @@ use crate::auth::client_connection::ClientConnection;
 /// DNS lookup timeout, after which the registration proceeds with the host unverified.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of hostnames resolved per request.
-const NAMES_MAX: usize = 4;
-
 /// Limits the number of threads blocked on DNS, since lookups can't be canceled.
 static LOOKUPS: Semaphore = Semaphore::const_new(64);
 
-/// The hosts on which a client may displace other services' registrations.
-#[derive(Debug)]
-pub(crate) enum ClientHosts {
-    /// Any host. Applies to operators, replicas and plaintext clients.
-    All,
-    /// No hosts. Applies to plaintext Eureka clients in a TLS cluster.
-    None,
-    /// The IP address that a service connects from, and the hostnames that resolve to it.
-    Only { ip: IpAddr, hostnames: Vec<String> },
-}
-
-impl ClientHosts {
-    /// Returns the client's hosts, resolving the hostnames in `addresses` if the client is a
-    /// service.
-    pub(crate) async fn for_client(
-        client: &ClientConnection,
-        addresses: &[&Address],
-    ) -> ClientHosts {
-        match client.subject {
-            Subject::Role(Role::Service(_)) => {}
-            Subject::EurekaPlaintext => return ClientHosts::None,
-            _ => return ClientHosts::All,
-        }
-
-        let ip = client.address.ip().to_canonical();
-        let names: BTreeSet<String> = addresses
-            .iter()
-            .filter(|address| address.socket_addr().is_none())
-            .map(|address| host(address).to_owned())
-            .collect();
-
-        let lookups = names.into_iter().take(NAMES_MAX).map(|name| async move {
-            match timeout(LOOKUP_TIMEOUT, resolve(name.clone())).await {
-                Ok(Some(resolved)) if resolved.contains(&ip) => Some(name),
-                // A failed or timed-out lookup leaves the name unverified.
-                _ => None,
-            }
-        });
-        let hostnames = join_all(lookups).await.into_iter().flatten().collect();
-        ClientHosts::Only { ip, hostnames }
+/// Returns whether `address` is on the client's own host.
+///
+/// This is always true for operators, replicas and plaintext clients, and never true for plaintext
+/// Eureka clients in a TLS cluster.
+pub(crate) async fn is_on_client_host(client: &ClientConnection, address: &Address) -> bool {
+    match client.subject {
+        Subject::Role(Role::Service(_)) => {}
+        Subject::EurekaPlaintext => return false,
+        _ => return true,
     }
 
-    pub(crate) fn contains(&self, address: &Address) -> bool {
-        match self {
-            ClientHosts::All => true,
-            ClientHosts::None => false,
-            ClientHosts::Only { ip, hostnames } => match address.socket_addr() {
-                Some(numeric) => numeric.ip() == *ip,
-                None => hostnames.iter().any(|name| name == host(address)),
-            },
-        }
+    let ip = client.address.ip().to_canonical();
+    if let Some(numeric) = address.socket_addr() {
+        return numeric.ip() == ip;
     }
+
+    // A failed or timed-out lookup leaves the name unverified.
+    let lookup = timeout(LOOKUP_TIMEOUT, resolve(host(address).to_owned())).await;
+    lookup
+        .ok()
+        .flatten()
+        .is_some_and(|resolved| resolved.contains(&ip))
 }
 
 fn host(address: &Address) -> &str {

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 use trimtab_proto::v1::{self, InstanceStatus};
-use trimtab_registry::command::{Register, RegisterBatch, SetStatus};
+use trimtab_registry::command::{Register, SetStatus};
 use trimtab_registry::instance::{
-    BatchInstance, Capacity, DeclaredStatus, Instance, InstanceSpec, LeaseKey, Metadata, Status,
-    Ttl,
+    Capacity, DeclaredStatus, Instance, InstanceSpec, LeaseKey, Metadata, Status, Ttl,
 };
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 use trimtab_registry::rejection::Invalid;
@@ -74,23 +73,22 @@ pub(crate) fn parse_register(
     request: v1::RegisterRequest,
     tls_identity: Option<&str>,
     at: Timestamp,
-) -> Result<RegisterBatch, Invalid> {
+) -> Result<Register, Invalid> {
     let service = parse_new_service(&request.service)?;
     let Some(wire) = request.instance else {
         return Err(Invalid::new("instance", "", "must be set"));
     };
 
-    let first = parse_batch_instance("instance", &wire.id, &wire.address, wire.status)?;
-    let others = request
-        .others
-        .iter()
-        .map(|other| parse_batch_instance("others", &other.id, &other.address, other.status))
-        .collect::<Result<Vec<_>, _>>()?;
+    let status = parse_initial_status(wire.status())?;
+    // Validate the address first. It doubles as the default ID, so a bad address would otherwise be
+    // reported as a bad ID.
+    let address =
+        Address::parse(&wire.address).map_err(|invalid| invalid.at("instance.address"))?;
 
     let spec = InstanceSpec {
-        id: first.id,
+        id: InstanceId::parse(&wire.id).map_err(|invalid| invalid.at("instance.id"))?,
         group: GroupName::parse(&wire.group).map_err(|invalid| invalid.at("instance.group"))?,
-        address: first.address,
+        address,
         zone: Zone::parse(&wire.zone).map_err(|invalid| invalid.at("instance.zone"))?,
         capacity: match wire.capacity {
             0 => Capacity::default(),
@@ -100,7 +98,7 @@ pub(crate) fn parse_register(
         },
         metadata: Metadata::new(wire.metadata)
             .map_err(|invalid| invalid.at("instance.metadata"))?,
-        status: first.status,
+        status,
         process_id: NonZeroU32::new(request.process_id),
         first_lease: (request.first_lease > 0).then_some(Revision(request.first_lease)),
         tls_identity: tls_identity.map(TlsIdentity::parse).transpose()?,
@@ -117,17 +115,13 @@ pub(crate) fn parse_register(
         .map(|route| parse_reported_route(route, at))
         .transpose()?;
 
-    let register = Register {
+    Ok(Register {
         service,
         instance: spec,
         ttl,
         at,
         known_route: known_route.map(Box::new),
         started: request.started_at_revision.map(Revision),
-    };
-    Ok(RegisterBatch {
-        first: register,
-        others,
     })
 }
 
@@ -146,32 +140,15 @@ pub(crate) fn parse_new_service(name: &str) -> Result<ServiceName, Invalid> {
     Err(Invalid::new("service", service, rule))
 }
 
-/// Converts the per-instance fields of a registration. Field paths in errors are prefixed with
-/// `parent`.
-fn parse_batch_instance(
-    parent: &str,
-    id: &str,
-    address: &str,
-    status: i32,
-) -> Result<BatchInstance, Invalid> {
-    let at = |field| move |invalid: Invalid| invalid.at(format!("{parent}.{field}"));
-    let status = match InstanceStatus::try_from(status).unwrap_or_default() {
-        InstanceStatus::Unspecified | InstanceStatus::Ready => DeclaredStatus::Ready,
-        InstanceStatus::Starting => DeclaredStatus::Starting,
+fn parse_initial_status(status: InstanceStatus) -> Result<DeclaredStatus, Invalid> {
+    match status {
+        InstanceStatus::Unspecified | InstanceStatus::Ready => Ok(DeclaredStatus::Ready),
+        InstanceStatus::Starting => Ok(DeclaredStatus::Starting),
         other => {
             let rule = "must be STARTING or READY when registering";
-            return Err(at("status")(Invalid::new("", other.as_str_name(), rule)));
+            Err(Invalid::new("instance.status", other.as_str_name(), rule))
         }
-    };
-
-    // Validate the address first. It doubles as the default ID, so a bad address would otherwise be
-    // reported as a bad ID.
-    let address = Address::parse(address).map_err(at("address"))?;
-    Ok(BatchInstance {
-        id: InstanceId::parse(id).map_err(at("id"))?,
-        address,
-        status,
-    })
+    }
 }
 
 /// Converts a duration to milliseconds. Negative durations become 0, which fails TTL validation.

@@ -3,27 +3,21 @@
 //! Both the gRPC and Eureka APIs go through this module, so they enforce the same certificate and
 //! quota rules. Instances from a source have no lease and are handled in `sources/writer.rs`.
 
-use std::iter;
-
-use tokio::task::coop::consume_budget;
 use tonic::Status;
 use tracing::debug;
-use trimtab_registry::command::{AdjustInstance, Command, Deregister, RegisterBatch, SetStatus};
+use trimtab_registry::command::{AdjustInstance, Command, Deregister, Register, SetStatus};
 use trimtab_registry::instance::{LeaseKey, Ttl};
-use trimtab_registry::name::{Address, InstanceId, ServiceName};
+use trimtab_registry::name::{InstanceId, ServiceName};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::revision::Revision;
 
 use crate::auth::client_connection::ClientConnection;
-use crate::auth::client_hosts::ClientHosts;
+use crate::auth::client_hosts::is_on_client_host;
 use crate::cluster::Cluster;
 use crate::errors::unexpected_outcome;
 use crate::instances::Instances;
 use crate::instances::lease::keepalive::expired_instances::RegistrationKey;
 use crate::wall_clock;
-
-/// Maximum number of registrations to propose together. Larger batches would delay Raft messages.
-const PROPOSAL_BATCH_MAX: usize = 100;
 
 /// Writes instances on behalf of one client.
 ///
@@ -59,93 +53,46 @@ pub(crate) struct Grant {
 }
 
 impl InstanceWriter<'_> {
-    /// Atomically registers a batch of instances that share the same attributes.
     pub(crate) async fn register(
         &self,
-        request: RegisterBatch,
+        request: Register,
         reregistration: Reregistration,
     ) -> Result<Grant, Status> {
-        let mut results = self
-            .register_each(vec![Ok(request)], reregistration)
-            .await?;
-        results.pop().ok_or_else(missing_outcome)?
+        let client = self.client.address;
+        debug!(
+            service = %request.service,
+            instance = %request.instance.id,
+            address = %request.instance.address,
+            group = %request.instance.group,
+            %client,
+            "registration requested"
+        );
+
+        let result = self.try_register(request, reregistration).await;
+        result
+            .inspect_err(|status| debug!(%client, reason = status.message(), "registration failed"))
     }
 
-    /// Registers each request independently and returns the results in order. `Err` entries are
-    /// passed through.
-    ///
-    /// # Errors
-    ///
-    /// The whole call fails only if nothing could be proposed.
-    pub(crate) async fn register_each(
+    async fn try_register(
         &self,
-        requests: Vec<Result<RegisterBatch, Status>>,
+        request: Register,
         reregistration: Reregistration,
-    ) -> Result<Vec<Result<Grant, Status>>, Status> {
-        let addresses: Vec<&Address> = requests
-            .iter()
-            .flatten()
-            .flat_map(instances_of)
-            .map(|(_, address)| address)
-            .collect();
-        let client_hosts = ClientHosts::for_client(self.client, &addresses).await;
-
-        // A client with an expired certificate may only re-register known instances. Checking that
-        // requires up-to-date registry state.
-        if self.client.is_expired() {
-            self.cluster.raft.read_barrier().await?;
+    ) -> Result<Grant, Status> {
+        let ttl = request.ttl;
+        let request = self.authorize(request, reregistration).await?;
+        match self
+            .cluster
+            .raft
+            .propose(Command::Register(request))
+            .await?
+        {
+            Outcome::Registered { revision, lease } => Ok(Grant {
+                revision,
+                lease,
+                ttl,
+            }),
+            other => Err(unexpected_outcome(&other)),
         }
-
-        let mut commands = Vec::with_capacity(requests.len());
-        let mut ttls = Vec::with_capacity(requests.len());
-        for request in requests {
-            // Yield periodically, so that a large batch doesn't starve Raft and other tasks.
-            consume_budget().await;
-            let authorized = request.and_then(|request| {
-                self.log_request(&request);
-                self.authorize(request, &client_hosts, reregistration)
-            });
-            match authorized {
-                Ok(batch) => {
-                    ttls.push(Ok(batch.first.ttl));
-                    commands.push(Command::from(batch));
-                }
-                Err(rejection) => ttls.push(Err(rejection)),
-            }
-        }
-
-        let mut outcomes = Vec::with_capacity(commands.len());
-        for chunk in commands.chunks(PROPOSAL_BATCH_MAX) {
-            // Once a chunk has succeeded, report errors per request. Failing the whole call would
-            // hide the leases already granted.
-            match self.cluster.raft.propose_many(chunk).await {
-                Ok(results) => outcomes.extend(results),
-                Err(error) if outcomes.is_empty() => return Err(error.into()),
-                Err(error) => outcomes.extend(chunk.iter().map(|_| Err(error.clone()))),
-            }
-        }
-
-        // `ttls` has an entry for every request, but `outcomes` only covers the authorized ones, so
-        // rejected requests must not advance the iterator.
-        let mut outcomes = outcomes.into_iter();
-        let grant = |ttl: Result<Ttl, Status>| -> Result<Grant, Status> {
-            let ttl = ttl?;
-            let outcome = outcomes.next().ok_or_else(missing_outcome)?;
-            match outcome? {
-                Outcome::Registered { revision, lease } => Ok(Grant {
-                    revision,
-                    lease,
-                    ttl,
-                }),
-                other => Err(unexpected_outcome(&other)),
-            }
-        };
-        let results: Vec<_> = ttls.into_iter().map(grant).collect();
-
-        for rejection in results.iter().filter_map(|result| result.as_ref().err()) {
-            debug!(client = %self.client.address, reason = rejection.message(), "registration failed");
-        }
-        Ok(results)
     }
 
     pub(crate) async fn set_status(&self, request: SetStatus) -> Result<Revision, Status> {
@@ -192,82 +139,63 @@ impl InstanceWriter<'_> {
         Ok(())
     }
 
-    fn log_request(&self, request: &RegisterBatch) {
-        for (instance, address) in instances_of(request) {
-            debug!(
-                service = %request.first.service,
-                %instance,
-                %address,
-                group = %request.first.instance.group,
-                client = %self.client.address,
-                "registration requested"
-            );
-        }
-    }
-
     /// Authorizes a registration. Fills in `request` with the client's identity and whether the
-    /// client runs on the same host as the instances.
-    fn authorize(
+    /// client runs on the same host as the instance.
+    async fn authorize(
         &self,
-        mut request: RegisterBatch,
-        client_hosts: &ClientHosts,
+        mut request: Register,
         reregistration: Reregistration,
-    ) -> Result<RegisterBatch, Status> {
-        let service = &request.first.service;
+    ) -> Result<Register, Status> {
+        let service = &request.service;
         self.client.require_service(service)?;
-        if self.client.is_expired()
-            && let Some(instance) = self.changed_instance(&request, client_hosts, reregistration)
-        {
-            return Err(self.client.deny_instance_change(service, instance));
+        let is_on_host = is_on_client_host(self.client, &request.instance.address).await;
+
+        // A client with an expired certificate may only re-register known instances. Checking that
+        // requires up-to-date registry state.
+        if self.client.is_expired() {
+            self.cluster.raft.read_barrier().await?;
+            if !self.is_reregistration(&request, is_on_host, reregistration) {
+                return Err(self
+                    .client
+                    .deny_instance_change(service, &request.instance.id));
+            }
         }
-        if let Some(reason) = self
-            .cluster
-            .quota_error(service, &request.first.instance.group)
-        {
+        if let Some(reason) = self.cluster.quota_error(service, &request.instance.group) {
             return Err(Status::resource_exhausted(reason));
         }
 
-        let are_on_client_host =
-            instances_of(&request).all(|(_, address)| client_hosts.contains(address));
-        request.first.instance.may_take_address = are_on_client_host;
-        request.first.instance.registered_by = self.client.authenticated_identity()?;
+        request.instance.may_take_address = is_on_host;
+        request.instance.registered_by = self.client.authenticated_identity()?;
         Ok(request)
     }
 
-    /// Returns the first instance in `request` that is new or modified, rather than just
-    /// re-registering.
-    fn changed_instance<'a>(
+    /// Returns whether `request` repeats an earlier registration, rather than adding or modifying
+    /// an instance.
+    fn is_reregistration(
         &self,
-        request: &'a RegisterBatch,
-        client_hosts: &ClientHosts,
+        request: &Register,
+        is_on_host: bool,
         reregistration: Reregistration,
-    ) -> Option<&'a InstanceId> {
-        let name = &request.first.service;
-        let group = &request.first.instance.group;
+    ) -> bool {
+        let spec = &request.instance;
         let registry = self.cluster.raft.registry();
+        let old = registry
+            .service(&request.service)
+            .and_then(|service| service.instance(&spec.id));
+        let new = RegistrationKey::from_request(request);
 
-        let is_reregistration = |id, address| {
-            let old = registry
-                .service(name)
-                .and_then(|service| service.instance(id));
-            let new = RegistrationKey::from_request(&request.first, id, address);
-            match (reregistration, old) {
-                (Reregistration::AfterLostData, _) => true,
-                (Reregistration::ForEachStatus, _) if !client_hosts.contains(address) => false,
-                (_, None) => self.instances.keepalives.has_expired(&new),
-                (Reregistration::AfterLostLease, Some(old)) => {
-                    old.suspect_since().is_some()
-                        && RegistrationKey::from_instance(name, old) == new
-                }
-                (Reregistration::ForEachStatus, Some(old)) => {
-                    old.address() == address && old.group() == group
-                }
+        match (reregistration, old) {
+            (Reregistration::AfterLostData, _) => true,
+            (Reregistration::ForEachStatus, _) if !is_on_host => false,
+            (_, None) => self.instances.keepalives.has_expired(&new),
+            (Reregistration::AfterLostLease, Some(old)) => {
+                old.suspect_since().is_some()
+                    && RegistrationKey::from_instance(&request.service, old) == new
             }
-        };
-
-        instances_of(request)
-            .find(|&(id, address)| !is_reregistration(id, address))
-            .map(|(id, _)| id)
+            (Reregistration::ForEachStatus, Some(old)) => {
+                *old.address() == spec.address && *old.group() == spec.group
+            }
+        }
     }
 
     /// Checks that the client may modify an instance. The instance must belong to the client's
@@ -282,25 +210,10 @@ impl InstanceWriter<'_> {
         };
         if self.client.is_expired()
             && let Some(address) = address()
-            && !ClientHosts::for_client(self.client, &[&address])
-                .await
-                .contains(&address)
+            && !is_on_client_host(self.client, &address).await
         {
             return Err(self.client.deny_instance_change(service, id));
         }
         Ok(())
     }
-}
-
-fn instances_of(request: &RegisterBatch) -> impl Iterator<Item = (&InstanceId, &Address)> {
-    let first = &request.first.instance;
-    let others = request
-        .others
-        .iter()
-        .map(|other| (&other.id, &other.address));
-    iter::once((&first.id, &first.address)).chain(others)
-}
-
-fn missing_outcome() -> Status {
-    Status::unknown("registration was proposed but returned no result")
 }

@@ -1,7 +1,6 @@
 //! The async interface to the Raft thread, for proposals, dry runs, and linearizable and local
 //! reads.
 
-use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{SyncSender, TrySendError};
@@ -156,75 +155,39 @@ impl Handle {
     ///
     /// The command may still be applied if the future is dropped.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        let results = self.propose_many(slice::from_ref(&command)).await?;
-        results
-            .into_iter()
-            .next()
-            .unwrap_or_else(|| Err(self.stopped_error()))
-    }
-
-    /// Like [`Handle::propose`], but proposes up to `COMMANDS_MAX` commands and returns a result
-    /// for each.
-    pub async fn propose_many(
-        &self,
-        commands: &[Command],
-    ) -> Result<Vec<Result<Outcome, ProposeError>>, ProposeError> {
-        let priority = Priority::from_commands(commands);
+        let priority = Priority::from_command(&command);
         if priority == Priority::Normal {
-            self.check_capacity(commands.len())?;
+            self.check_capacity()?;
         }
-
-        let commands = commands
-            .iter()
-            .map(|command| self.encode(command))
-            .collect::<Result<Vec<Bytes>, _>>()?;
+        let command = self.encode(&command)?;
 
         let started = Instant::now();
         let deadline = started + LEADER_TIMEOUT;
-        // Every result is `NotLeader` until a leader accepts the command.
-        let not_leader = |_| Err(ProposeError::NotLeader { leader: None });
-        let mut results: Vec<_> = commands.iter().map(not_leader).collect();
-        // Indexes of the commands that no leader has accepted yet.
-        let mut unaccepted: Vec<usize> = (0..commands.len()).collect();
+        loop {
+            self.await_leader(deadline).await?;
+            let response = self.submit(command.clone(), priority)?;
 
-        let error = loop {
-            let batch = unaccepted
-                .iter()
-                .map(|position| commands[*position].clone())
-                .collect();
-            let responses = match self.submit(batch, priority, deadline).await {
-                Ok(responses) => responses,
-                Err(error) => break error,
-            };
-            for (position, response) in unaccepted.iter().zip(responses) {
-                results[*position] = response;
-            }
-
-            // A command that failed with `NotLeader` had no effect, so it's safe to retry with the
-            // next leader.
-            unaccepted.retain(|position| {
-                matches!(results[*position], Err(ProposeError::NotLeader { .. }))
-            });
-            if unaccepted.is_empty() {
-                let seconds = started.elapsed().as_secs_f64();
-                self.inner.commit_seconds.observe(seconds);
-                return Ok(results);
+            match self
+                .await_outcome(Instant::now() + OUTCOME_TIMEOUT, response)
+                .await
+            {
+                // The command had no effect, so it's safe to retry with the next leader.
+                Err(ProposeError::NotLeader { .. }) => {}
+                Err(error @ (ProposeError::Overloaded { .. } | ProposeError::Halted { .. })) => {
+                    return Err(error);
+                }
+                result => {
+                    let seconds = started.elapsed().as_secs_f64();
+                    self.inner.commit_seconds.observe(seconds);
+                    return result;
+                }
             }
 
             if Instant::now() >= deadline {
-                break self.unavailable_error();
+                return Err(self.unavailable_error());
             }
             sleep(RETRY_BACKOFF).await;
-        };
-
-        // If some commands already completed, only report the error for the rest.
-        if unaccepted.len() == commands.len() {
-            return Err(error);
         }
-        for position in unaccepted {
-            results[position] = Err(error.clone());
-        }
-        Ok(results)
     }
 
     /// Proposes a lease expiry command. Expiries go ahead of client proposals and are exempt from
@@ -306,17 +269,17 @@ impl Handle {
         task.await.map_err(|_| self.stopped_error())
     }
 
-    /// Checks that the queue has room for this many instance changes.
+    /// Checks that the queue has room for an instance change.
     ///
     /// Call this before parsing a request, so that an overloaded replica doesn't waste time on
     /// requests it will reject.
-    pub fn check_capacity(&self, changes: usize) -> Result<(), ProposeError> {
+    pub fn check_capacity(&self) -> Result<(), ProposeError> {
         let queued_weight = self
             .inner
             .shared
             .queued_client_weight
             .load(Ordering::Relaxed);
-        if queued_weight + changes <= CLIENT_WEIGHT_MAX {
+        if queued_weight < CLIENT_WEIGHT_MAX {
             Ok(())
         } else {
             Err(overloaded_error())
@@ -334,42 +297,19 @@ impl Handle {
         self.inner.stopped.cancelled().await;
     }
 
-    /// Waits for a leader, submits commands through the local Raft node and collects their results.
-    /// Commands that fail with [`ProposeError::NotLeader`] can be retried.
-    async fn submit(
+    /// Queues a command for the Raft thread, and returns the channel that receives its result.
+    fn submit(
         &self,
-        commands: Vec<Bytes>,
+        command: Bytes,
         priority: Priority,
-        leader_deadline: Instant,
-    ) -> Result<Vec<Result<Outcome, ProposeError>>, ProposeError> {
-        self.await_leader(leader_deadline).await?;
-
-        let mut proposals = Vec::with_capacity(commands.len());
-        let mut responses = Vec::with_capacity(commands.len());
-        for command in commands {
-            let (reply, response) = oneshot::channel();
-            proposals.push((command, reply));
-            responses.push(response);
-        }
-
+    ) -> Result<oneshot::Receiver<Result<ProposalResult, ProposeError>>, ProposeError> {
+        let (reply, response) = oneshot::channel();
         let input = match priority {
-            Priority::Normal => Input::Propose(proposals),
-            Priority::High => Input::ProposePriority(proposals),
+            Priority::Normal => Input::Propose(command, reply),
+            Priority::High => Input::ProposePriority(command, reply),
         };
         self.queue(input, priority)?;
-
-        let deadline = Instant::now() + OUTCOME_TIMEOUT;
-        let mut results = Vec::with_capacity(responses.len());
-        for response in responses {
-            match self.await_outcome(deadline, response).await {
-                // These errors always apply to the entire batch, so return on the first one.
-                Err(error @ (ProposeError::Overloaded { .. } | ProposeError::Halted { .. })) => {
-                    return Err(error);
-                }
-                result => results.push(result),
-            }
-        }
-        Ok(results)
+        Ok(response)
     }
 
     /// Waits for a proposal's result. A timeout is reported as an unknown outcome, since the

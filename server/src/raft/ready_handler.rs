@@ -317,15 +317,13 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 let _ = reply.send(Err(self.rejection(ProposalDropped::NoLeader)));
             }
             Input::ExpireLeases(command, reply) => round.expiries.push((command, reply)),
-            Input::Propose(proposals) => {
-                let bytes = proposals.iter().map(|(command, _)| command.len());
-                round.proposed_bytes += bytes.sum::<usize>();
-                round.proposals.extend(proposals);
+            Input::Propose(command, reply) => {
+                round.proposed_bytes += command.len();
+                round.proposals.push((command, reply));
             }
-            Input::ProposePriority(proposals) => {
-                let bytes = proposals.iter().map(|(command, _)| command.len());
-                round.proposed_bytes += bytes.sum::<usize>();
-                round.priority_proposals.extend(proposals);
+            Input::ProposePriority(command, reply) => {
+                round.proposed_bytes += command.len();
+                round.priority_proposals.push((command, reply));
             }
             Input::Read(reply) => round.reads.push(reply),
             Input::Change(change, record, reply) => {

@@ -15,8 +15,8 @@ use super::snapshot::SnapshotTaskDone;
 use crate::raft::conf_change::{Change, LeaderTransferError};
 use crate::raft::transport::Report;
 
-/// Maximum number of commands in one batch, chosen so that a single batch can't fill the queue.
-pub const COMMANDS_MAX: usize = 1_000;
+/// Maximum queue weight of one command, chosen so that a single command can't fill the queue.
+const COMMAND_WEIGHT_MAX: usize = 1_000;
 
 /// A reply channel. If it's dropped without a result, the request was never accepted.
 pub type Reply<T> = oneshot::Sender<Result<T, ProposeError>>;
@@ -55,21 +55,13 @@ pub enum Priority {
 pub(super) const RESERVED_SLOTS: usize = 256;
 
 impl Priority {
-    pub(super) fn from_commands(commands: &[Command]) -> Self {
-        let is_from_instance = |command: &Command| {
-            matches!(
-                command,
-                Command::Register(_)
-                    | Command::RegisterBatch(_)
-                    | Command::SetStatus(_)
-                    | Command::Deregister(_)
-                    | Command::SyncInstances(_)
-            )
-        };
-        if commands.iter().any(is_from_instance) {
-            Self::Normal
-        } else {
-            Self::High
+    pub(super) fn from_command(command: &Command) -> Self {
+        match command {
+            Command::Register(_)
+            | Command::SetStatus(_)
+            | Command::Deregister(_)
+            | Command::SyncInstances(_) => Self::Normal,
+            _ => Self::High,
         }
     }
 
@@ -95,10 +87,10 @@ pub enum Input {
         message: Box<Message>,
         state: Box<State>,
     },
-    /// Encoded commands, which are admitted as a batch but each get their own result.
-    Propose(Vec<(Bytes, Reply<ProposalResult>)>),
+    /// An encoded command.
+    Propose(Bytes, Reply<ProposalResult>),
     /// Like `Propose`, but with [`Priority::High`].
-    ProposePriority(Vec<(Bytes, Reply<ProposalResult>)>),
+    ProposePriority(Bytes, Reply<ProposalResult>),
     /// An encoded lease expiry command. It's proposed before the round's client commands, and the
     /// overload limits for clients don't apply to it.
     ExpireLeases(Bytes, Reply<ProposalResult>),
@@ -136,9 +128,8 @@ impl Input {
     /// capped so that any input fits in an empty queue.
     pub(super) fn weight(&self) -> usize {
         match self {
-            Self::Propose(proposals) | Self::ProposePriority(proposals) => {
-                let commands = proposals.iter().map(|(command, _)| command_weight(command));
-                commands.sum::<usize>().min(COMMANDS_MAX)
+            Self::Propose(command, _) | Self::ProposePriority(command, _) => {
+                command_weight(command).min(COMMAND_WEIGHT_MAX)
             }
             Self::Read(_) | Self::Change(..) | Self::TransferLeadership(..) => 1,
             Self::ExpireLeases(..)

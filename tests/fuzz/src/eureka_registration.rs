@@ -1,6 +1,6 @@
 //! Fuzzes Eureka registration bodies, which may come from unauthenticated clients.
 
-use trimtab_registry::command::RegisterBatch;
+use trimtab_registry::command::Command;
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 use trimtab_server::adapters::eureka::instance_info::InstanceInfo;
@@ -16,17 +16,10 @@ pub const TARGET: Target = Target {
 };
 
 fn run(input: &[u8]) -> Option<()> {
-    let first = to_command(&InstanceInfo::parse(input).ok()?).ok()?;
-    let (service, sent) = (first.service.clone(), first.instance.clone());
+    let request = to_command(&InstanceInfo::parse(input).ok()?).ok()?;
+    let (service, sent) = (request.service.clone(), request.instance.clone());
     let mut registry = Registry::new();
-    let _outcome = registry.apply(
-        Position { index: 1, term: 1 },
-        &RegisterBatch {
-            first,
-            others: Vec::new(),
-        }
-        .into(),
-    );
+    let _outcome = registry.apply(Position { index: 1, term: 1 }, &Command::Register(request));
     let stored = registry
         .service(&service)
         .and_then(|found| found.instance(&sent.id))

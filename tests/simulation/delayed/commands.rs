@@ -19,7 +19,6 @@ use trimtab_registry::timestamp::Timestamp;
 pub(super) enum Action {
     Register(&'static str),
     RegisterStarting,
-    RegisterBatch,
     SetReady(bool),
     Deregister,
     Suspect,
@@ -57,10 +56,6 @@ impl Action {
         match self {
             Self::Register(group) => Command::Register(register(registry, group, true)),
             Self::RegisterStarting => Command::Register(register(registry, "v1", false)),
-            Self::RegisterBatch => Command::RegisterBatch(RegisterBatch {
-                first: register(registry, "v1", false),
-                others: vec![spec("v2", false).into()],
-            }),
             Self::SetReady(is_ready) => Command::SetStatus(SetStatus {
                 lease: lease(registry),
                 status: spec("v1", is_ready).status,

@@ -25,7 +25,6 @@ const V2: Action = Register("v2");
 pub(super) const ROWS: &[Row] = &[
     row(&[], RegisterStarting, &[RegisterStarting, SetReady(true)]),
     row(&[], V1, &[V1, Deregister, V1]),
-    row(&[], RegisterBatch, &[V2]),
     row(&[V1], SetReady(false), &[V2, SetReady(true)]),
     row(&[V1], Deregister, &[V1]),
     row(&[V1], Suspect, &[V1]),

@@ -47,15 +47,14 @@ impl SimulatedLessor {
     }
 
     fn applied(&mut self, events: &[Event]) {
-        if self.planted != Some(PlantedBug::OneLeasePerBatch) {
+        if self.planted != Some(PlantedBug::UntrackedLeases) {
             return self.inner.on_applied(events);
         }
-        let mut seen = BTreeSet::new();
-        let is_first = |event: &&Event| match event {
-            Event::LeaseGranted { key, .. } => seen.insert(key.lease),
+        let is_tracked = |event: &&Event| match event {
+            Event::LeaseGranted { key, .. } => !key.lease.0.is_multiple_of(4),
             _ => true,
         };
-        let result: Vec<Event> = events.iter().filter(is_first).cloned().collect();
+        let result: Vec<Event> = events.iter().filter(is_tracked).cloned().collect();
         self.inner.on_applied(&result);
     }
 

@@ -196,7 +196,7 @@ impl Host {
             until: self.now + OUTCOME_TIMEOUT_MS,
             kind,
         });
-        Input::Propose(vec![(bytes, reply)])
+        Input::Propose(bytes, reply)
     }
 
     fn read(&mut self, id: u64, path: Vec<Node>, services: Vec<ServiceName>) -> Option<Input> {

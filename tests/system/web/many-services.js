@@ -3,7 +3,7 @@
 import { promisify } from 'node:util';
 import { ROOT, requirePackage } from './packages.js';
 
-const BATCH = 500;
+const IN_FLIGHT = 50;
 /** The longest TTL that the registry accepts. */
 const TTL = { seconds: 600 };
 
@@ -23,13 +23,10 @@ export async function registerServices(replica, count) {
     instance: { id: 'a', group: `v${1 + (index % 9)}`, address: `127.0.0.1:${10_000 + index}` },
     ttl: TTL,
   }));
+  const register = promisify(client.register).bind(client);
   try {
     while (requests.length > 0) {
-      const { results } = await promisify(client.registerBatch).call(client, {
-        requests: requests.splice(0, BATCH),
-      });
-      const refused = results.find((result) => result.rejected);
-      if (refused) throw new Error(refused.rejected.message);
+      await Promise.all(requests.splice(0, IN_FLIGHT).map((request) => register(request)));
     }
   } finally {
     client.close();

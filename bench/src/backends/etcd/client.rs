@@ -13,8 +13,7 @@ use super::v3::lease_client::LeaseClient;
 use super::v3::watch_client::WatchClient;
 use super::v3::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RangeRequest,
-    RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op,
-    watch_request,
+    WatchCreateRequest, WatchRequest, WatchResponse, watch_request,
 };
 use crate::backends::{
     Client, KeepaliveStream, Lease, LookupResponse, TOTAL_BASIS_POINTS, Watcher,
@@ -98,24 +97,6 @@ impl Client for EtcdClient {
             instance: instance.clone(),
             id: lease.cast_unsigned(),
         })
-    }
-
-    /// Grants one lease for all instances, and puts all keys in one transaction.
-    async fn register_batch(
-        &self,
-        connection: usize,
-        instances: &[Instance],
-        ttl: Duration,
-    ) -> Result<()> {
-        let lease = self.grant_lease(connection, ttl).await?;
-        let operation = |instance| RequestOp {
-            request: Some(request_op::Request::RequestPut(put_request(
-                instance, lease,
-            ))),
-        };
-        let success = instances.iter().map(operation).collect();
-        let response = self.kv_client(connection).txn(TxnRequest { success }).await;
-        response.map(drop).map_err(Error::call("write a batch"))
     }
 
     /// Uses a serializable read, which is served from local state like a Trimtab lookup.

@@ -20,10 +20,9 @@ use trimtab_proto::v1::{
     ForgetRequest, ForgetResponse, GetRevisionRequest, GetRevisionResponse, GetRouteRequest,
     GetRouteResponse, Group, GroupState, GroupWeight, HistoryRequest, HistoryResponse,
     KeepaliveRequest, KeepaliveResponse, ListServicesRequest, ListServicesResponse,
-    RegisterBatchRequest, RegisterBatchResponse, RegisterBatchResult, RegisterRequest,
-    RegisterResponse, ResolveRequest, ResolveResponse, RollbackRequest, RollbackResponse, Route,
-    SetStatusRequest, SetStatusResponse, ShiftRequest, ShiftResponse, TeardownRequest,
-    TeardownResponse, View, ViewUpdate, WatchRequest, WatchResponse, register_batch_result,
+    RegisterRequest, RegisterResponse, ResolveRequest, ResolveResponse, RollbackRequest,
+    RollbackResponse, Route, SetStatusRequest, SetStatusResponse, ShiftRequest, ShiftResponse,
+    TeardownRequest, TeardownResponse, View, ViewUpdate, WatchRequest, WatchResponse,
     resolve_response, watch_request, watch_response,
 };
 
@@ -135,18 +134,6 @@ impl_service! {
     Registration {
         async fn register(&self, request: Request<RegisterRequest>) -> RpcResult<RegisterResponse> {
             Ok(Response::new(register_response(request.into_inner())))
-        }
-
-        async fn register_batch(
-            &self,
-            request: Request<RegisterBatchRequest>,
-        ) -> RpcResult<RegisterBatchResponse> {
-            let requests = request.into_inner().requests.into_iter();
-            let results = requests.map(|request| RegisterBatchResult {
-                result: Some(register_batch_result::Result::Registered(register_response(request))),
-            });
-            let results = results.collect();
-            Ok(Response::new(RegisterBatchResponse { results }))
         }
 
         type KeepaliveStream = ResponseStream<KeepaliveResponse>;

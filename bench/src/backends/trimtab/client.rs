@@ -11,9 +11,8 @@ use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::routing_client::RoutingClient;
 use trimtab_proto::v1::{
     AcksRequest, DeregisterRequest, GroupWeight, Instance as WireInstance, InstanceStatus,
-    KeepaliveRequest, KeepaliveResponse, LeaseRef, RegisterBatchRequest, RegisterBatchResponse,
-    RegisterRequest, ResolveRequest, ServiceShift, ShiftRequest, Weights, register_batch_result,
-    resolve_response, service_shift,
+    KeepaliveRequest, KeepaliveResponse, LeaseRef, RegisterRequest, ResolveRequest, ServiceShift,
+    ShiftRequest, Weights, resolve_response, service_shift,
 };
 
 use super::watcher;
@@ -71,28 +70,6 @@ pub(in crate::backends) fn wire_instance(instance: &Instance) -> WireInstance {
     }
 }
 
-/// Builds one request per instance, since instances with different metadata can't share one.
-fn register_requests(instances: &[Instance], ttl: Duration) -> Vec<RegisterRequest> {
-    instances
-        .iter()
-        .map(|instance| register_request(instance, ttl))
-        .collect()
-}
-
-fn check_all_registered(response: &RegisterBatchResponse) -> Result<()> {
-    let is_registered = |result: &Option<register_batch_result::Result>| {
-        matches!(result, Some(register_batch_result::Result::Registered(_)))
-    };
-    let mut results = response.results.iter();
-    if results.all(|result| is_registered(&result.result)) {
-        Ok(())
-    } else {
-        Err(Error::Other(
-            "an instance in the batch was rejected".to_owned(),
-        ))
-    }
-}
-
 fn lease_ref(lease: &Lease) -> LeaseRef {
     LeaseRef {
         service: lease.instance.service.clone(),
@@ -118,24 +95,6 @@ impl Client for TrimtabClient {
                 .into_inner()
                 .lease,
         })
-    }
-
-    async fn register_batch(
-        &self,
-        connection: usize,
-        instances: &[Instance],
-        ttl: Duration,
-    ) -> Result<()> {
-        let requests = register_requests(instances, ttl);
-        let mut client = self.registration(connection);
-        let response = client
-            .register_batch(RegisterBatchRequest { requests })
-            .await;
-        check_all_registered(
-            &response
-                .map_err(Error::call("register a batch"))?
-                .into_inner(),
-        )
     }
 
     async fn deregister(&self, connection: usize, lease: &Lease) -> Result<()> {

@@ -81,7 +81,6 @@ impl Registry {
         };
         match command {
             Command::Register(request) => revision_of(&request.service),
-            Command::RegisterBatch(request) => revision_of(&request.first.service),
             Command::SetStatus(request) => revision_of(&request.lease.service),
             Command::Deregister(request) => revision_of(&request.lease.service),
             Command::Teardown(request) => revision_of(&request.service),

@@ -1,7 +1,5 @@
 //! Instance registration, status updates and deregistration.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::iter;
 use std::sync::Arc;
 
 use crate::apply::expire_leases::dedup_service_events;
@@ -11,11 +9,9 @@ use crate::model::command::{Change, Deregister, Register, SetStatus};
 use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
 use crate::model::history::ChangeKind;
 use crate::model::instance::shared_attributes::{Attributes, SharedAttributes};
-use crate::model::instance::{
-    BatchInstance, DeclaredStatus, Instance, LeaseKey, NotReady, Process,
-};
+use crate::model::instance::{DeclaredStatus, Instance, LeaseKey, NotReady, Process};
 use crate::model::limits::{INSTANCES_PER_ADDRESS_MAX, SERVICES_MAX};
-use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
+use crate::model::name::{GroupName, InstanceId, ServiceName};
 use crate::model::notice::Verb;
 use crate::model::outcome::{Outcome, Output};
 use crate::model::policy::RoutePolicy;
@@ -33,73 +29,67 @@ use crate::model::validation_error::Invalid;
 /// How many neighbors on each side of a new instance to search for shareable attributes.
 const NEIGHBORS_COMPARED: usize = 8;
 
-/// How many of a batch's instances at one address search for older registrations to displace.
-///
-/// An instance displaces registrations from other processes, but never from its own. If the batch
-/// has a process ID, all its instances are one process, and the first search finds everything.
-/// Otherwise, each instance ID counts as a process, so the first instance skips registrations that
-/// have the same ID. The second instance has a different ID and finds those.
-const CLAIMS_PER_ADDRESS_MAX: usize = 2;
-
 impl Registry {
-    /// Registers an instance, plus any `others` that share its attributes.
+    /// Registers an instance, replacing any with the same ID.
     pub(crate) fn register(
         &mut self,
         at: Position,
         request: &Register,
-        others: &[BatchInstance],
     ) -> Result<Output, Rejection> {
-        self.check_not_overtaken(request, others)?;
-        let evicted_group = self.check_registration(request, others)?;
-        let shared_addresses = self.shared_addresses(request, others)?;
+        self.check_not_overtaken(request)?;
+        let evicted_group = self.check_registration(request)?;
+        self.check_address_limit(request)?;
 
-        for id in iter::once(&request.instance.id).chain(others.iter().map(|other| &other.id)) {
-            self.record_registration(request, id);
-        }
+        let spec = &request.instance;
+        self.record_registration(request, &spec.id);
 
         let (service, addresses) = self.service_or_new(&request.service);
-        let attributes = service.share_attributes(
-            &request.instance.id,
-            SharedAttributes::new(&request.instance, request.ttl),
-        );
+        let attributes =
+            service.share_attributes(&spec.id, SharedAttributes::new(spec, request.ttl));
         if let Some(group) = evicted_group {
             service.remove_group(&group);
         }
 
-        let mut events = Vec::with_capacity(others.len() + 4);
-        let mut instances = Vec::with_capacity(others.len() + 1);
-        let first = BatchInstance::from(request.instance.clone());
         let process = Process {
-            id: request.instance.process_id,
-            first_lease: request.instance.first_lease,
+            id: spec.process_id,
+            first_lease: spec.first_lease,
         };
-        for member in iter::once(first).chain(others.iter().cloned()) {
-            let instance = Instance::new(member, process, attributes.clone(), at.revision());
-            let added = insert_instance(service, addresses, instance, request.at, &mut events);
-            instances.push(added);
-        }
+        let instance = Instance::new(
+            spec.id.clone(),
+            spec.address.clone(),
+            spec.status,
+            process,
+            attributes,
+            at.revision(),
+        );
+        let mut events = Vec::new();
+        let instance = insert_instance(service, addresses, instance, request.at, &mut events);
 
-        reconcile_route(service, at.revision(), request, &instances);
+        reconcile_route(service, at.revision(), request);
         service.revision = at.revision();
         let view_event = service.change_event();
 
-        let (suspect, trusted) =
-            self.claim_addresses(&request.service, &instances, shared_addresses);
+        let displaced = self.leases_displaced_by(&request.service, &instance);
 
         events.push(Event::InstancesChanged(Arc::new(InstanceChange {
             revision: at.revision(),
             at: request.at,
             service: request.service.clone(),
             kind: InstanceChangeKind::Registered,
-            instances,
+            instances: vec![instance],
         })));
         events.extend(view_event);
-        events.extend(trusted.into_iter().map(|key| Event::AddressReused { key }));
+        events.extend(
+            displaced
+                .trusted
+                .into_iter()
+                .map(|key| Event::AddressReused { key }),
+        );
 
         // Displaced instances that are already SUSPECT are removed immediately. That can emit a
         // second `ServiceChanged` for the same service, so deduplicate the events.
-        if !suspect.is_empty() {
-            events.extend(self.remove_displaced(at, request.at, &suspect));
+        if !displaced.suspect.is_empty() {
+            events.extend(self.remove_displaced(at, request.at, &displaced.suspect));
             events = dedup_service_events(events);
         }
 
@@ -108,33 +98,6 @@ impl Registry {
             lease: at.revision(),
         };
         Ok(Output { outcome, events })
-    }
-
-    /// Returns the leases displaced by new instances, as `(suspect, not_suspect)`.
-    ///
-    /// `claim_counts` must contain a counter for each address that was already in use.
-    fn claim_addresses(
-        &mut self,
-        service: &ServiceName,
-        instances: &[Arc<Instance>],
-        mut claim_counts: BTreeMap<Address, usize>,
-    ) -> (Vec<LeaseKey>, Vec<LeaseKey>) {
-        let mut all_suspect = Vec::new();
-        let mut all_trusted = Vec::new();
-        for instance in instances {
-            // An address with no counter was unused, so there is nothing to displace.
-            let Some(count) = claim_counts.get_mut(instance.address()) else {
-                continue;
-            };
-
-            *count += 1;
-            if *count <= CLAIMS_PER_ADDRESS_MAX {
-                let leases = self.leases_displaced_by(service, instance);
-                all_suspect.extend(leases.suspect);
-                all_trusted.extend(leases.trusted);
-            }
-        }
-        (all_suspect, all_trusted)
     }
 
     pub(crate) fn set_status(
@@ -260,33 +223,25 @@ impl Registry {
     /// A delayed registration can bring back an instance that has since left, until its TTL ends.
     /// Ruling that out would take a tombstone per instance, or let one instance's churn block
     /// another's registration.
-    fn check_not_overtaken(
-        &self,
-        request: &Register,
-        others: &[BatchInstance],
-    ) -> Result<(), Rejection> {
+    fn check_not_overtaken(&self, request: &Register) -> Result<(), Rejection> {
         let Some(started) = request.started else {
             return Ok(());
         };
 
+        let spec = &request.instance;
         let service = self.service(&request.service);
-        for id in iter::once(&request.instance.id).chain(others.iter().map(|other| &other.id)) {
-            let current = service.and_then(|service| service.instance(id));
-            if current.is_some_and(|instance| instance.lease > started) {
-                let description = format!("register instance {id} of {}", request.service);
-                return Err(Rejection::Overtaken { description });
-            }
-        }
+        let current = service.and_then(|service| service.instance(&spec.id));
+        let is_overwritten = current.is_some_and(|instance| instance.lease > started);
 
         // Nor may it take the address from the process that has since replaced it.
-        let spec = &request.instance;
         let mut rivals = self.registered_at(&spec.address, Revision(0), Revision(u64::MAX));
         let is_replaced = rivals.any(|(service, rival)| {
             *service == request.service
                 && rival.address_since() > started
                 && rival.process_id != spec.process_id
         });
-        if is_replaced {
+
+        if is_overwritten || is_replaced {
             let description = format!("register instance {} of {}", spec.id, request.service);
             return Err(Rejection::Overtaken { description });
         }
@@ -294,20 +249,10 @@ impl Registry {
     }
 
     /// Validates a registration, returning the group to evict if the service is at its group limit.
-    fn check_registration(
-        &self,
-        request: &Register,
-        others: &[BatchInstance],
-    ) -> Result<Option<GroupName>, Rejection> {
+    fn check_registration(&self, request: &Register) -> Result<Option<GroupName>, Rejection> {
         let spec = &request.instance;
-        let mut statuses = iter::once(spec.status).chain(others.iter().map(|other| other.status));
-        if statuses.any(|status| status == DeclaredStatus::Draining) {
+        if spec.status == DeclaredStatus::Draining {
             return Err(Invalid::new("status", "DRAINING", "must be READY or STARTING").into());
-        }
-
-        let mut ids = BTreeSet::from([&spec.id]);
-        if let Some(duplicate) = others.iter().find(|other| !ids.insert(&other.id)) {
-            return Err(Invalid::new("others.id", &duplicate.id, "must be unique").into());
         }
 
         if spec.group.is_remote() {
@@ -319,16 +264,15 @@ impl Registry {
             return Ok(None);
         };
 
-        let ids: Vec<&InstanceId> = ids.into_iter().collect();
-        let mut registered = ids.iter().filter_map(|id| service.instance(id));
-        if let Some(synced) = registered.find(|instance| instance.origin().is_some()) {
+        let registered = service.instance(&spec.id);
+        if let Some(synced) = registered.filter(|instance| instance.origin().is_some()) {
             return Err(Rejection::IdTaken {
                 service: request.service.clone(),
                 instance: synced.id().clone(),
             });
         }
 
-        check_instance_limits(service, &ids, &spec.metadata)?;
+        check_instance_limits(service, &spec.id, &spec.metadata)?;
         if service
             .group(&spec.group)
             .is_some_and(|group| group.retiring)
@@ -341,50 +285,28 @@ impl Registry {
         check_group_limit(service, &spec.group)
     }
 
-    /// Returns the requested addresses that are already in use, each with a zeroed counter for
-    /// [`Self::claim_addresses`].
-    ///
-    /// This also enforces the per-address instance limit, which bounds how many instances the next
-    /// process at that address can displace.
-    fn shared_addresses(
-        &self,
-        request: &Register,
-        others: &[BatchInstance],
-    ) -> Result<BTreeMap<Address, usize>, Rejection> {
-        let first = (&request.instance.address, &request.instance.id);
-        let others = others.iter().map(|other| (&other.address, &other.id));
-        let mut new_instances: Vec<(&Address, &InstanceId)> =
-            iter::once(first).chain(others).collect();
-        new_instances.sort_unstable();
-
-        let mut shared = BTreeMap::new();
-        for at_address in new_instances.chunk_by(|(left, _), (right, _)| left == right) {
-            let (address, _) = at_address[0];
-            let mut count = at_address.len();
-            if self.addresses().contains(address) {
-                // Don't double-count instances that this registration replaces.
-                let remains = |(service, instance): &(&ServiceName, &Arc<Instance>)| {
-                    **service == request.service
-                        && at_address.binary_search(&(address, instance.id())).is_err()
-                };
-                let registered = self.registered_at(address, Revision(0), Revision(u64::MAX));
-                count += registered.filter(remains).count();
-                shared.insert(address.clone(), 0);
-            }
-
-            if count > INSTANCES_PER_ADDRESS_MAX {
-                return Err(Rejection::Full {
-                    description: format!(
-                        "the number of {} instances at {address}",
-                        request.service
-                    ),
-                    limit: INSTANCES_PER_ADDRESS_MAX as u64,
-                    remedy: "register each process once, with its own address".to_owned(),
-                    verb: None,
-                });
-            }
+    /// Enforces the per-address instance limit, which bounds how many instances the next process at
+    /// that address can displace.
+    fn check_address_limit(&self, request: &Register) -> Result<(), Rejection> {
+        let spec = &request.instance;
+        let others = self
+            .registered_at(&spec.address, Revision(0), Revision(u64::MAX))
+            .filter(|(service, instance)| {
+                **service == request.service && *instance.id() != spec.id
+            });
+        if others.count() < INSTANCES_PER_ADDRESS_MAX {
+            return Ok(());
         }
-        Ok(shared)
+
+        Err(Rejection::Full {
+            description: format!(
+                "the number of {} instances at {}",
+                request.service, spec.address
+            ),
+            limit: INSTANCES_PER_ADDRESS_MAX as u64,
+            remedy: "register each process once, with its own address".to_owned(),
+            verb: None,
+        })
     }
 
     pub(super) fn check_service_limit(&self) -> Result<(), Rejection> {
@@ -401,12 +323,7 @@ impl Registry {
 }
 
 /// Recovers the route reported by a registration, or creates the service's first route.
-fn reconcile_route(
-    service: &mut Service,
-    at: Revision,
-    request: &Register,
-    instances: &[Arc<Instance>],
-) {
+fn reconcile_route(service: &mut Service, at: Revision, request: &Register) {
     let report = request.known_route.as_deref();
     let older_guess = report.and_then(|report| service.older_guess(report));
 
@@ -415,11 +332,7 @@ fn reconcile_route(
             let reporter = &request.instance.registered_by;
             recover(service, at, request.at, report, reporter);
         }
-        _ if service.route.is_none() => {
-            for instance in instances {
-                create_route(service, at, instance.id(), request.at);
-            }
-        }
+        _ if service.route.is_none() => create_route(service, at, &request.instance.id, request.at),
         Some(report) => service.record_report(report),
         None => {}
     }

@@ -12,7 +12,7 @@ use crate::model::command::{Change, KnownService, SyncInstances, SyncedInstance}
 use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
 use crate::model::history::ChangeKind;
 use crate::model::instance::shared_attributes::SharedAttributes;
-use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, Process, Status, Ttl};
+use crate::model::instance::{DeclaredStatus, Instance, Process, Status, Ttl};
 use crate::model::name::{InstanceId, ServiceName};
 use crate::model::outcome::{Outcome, Output};
 use crate::model::rejection::Rejection;
@@ -283,7 +283,7 @@ impl Registry {
                         instance: new.id.clone(),
                     });
                 }
-                check_instance_limits(service, &[&new.id], &new.metadata)?;
+                check_instance_limits(service, &new.id, &new.metadata)?;
                 check_group_limit(service, &new.group)?
             }
         };
@@ -415,13 +415,15 @@ fn upsert_instance(
     // groups is treated as new.
     let in_same_group = before.as_ref().filter(|old| *old.group() == new.group);
 
-    let member = BatchInstance {
-        id: new.id.clone(),
-        address: new.address.clone(),
-        status: declared_status(new.status),
-    };
     let since = in_same_group.map_or(at, |old| old.lease);
-    let mut instance = Instance::new(member, Process::default(), attributes, since);
+    let mut instance = Instance::new(
+        new.id.clone(),
+        new.address.clone(),
+        declared_status(new.status),
+        Process::default(),
+        attributes,
+        since,
+    );
     instance.is_torn_down = is_torn_down;
     if new.status == Status::Suspect {
         instance.suspect_since = in_same_group

@@ -5,12 +5,12 @@ use super::{
 };
 use crate::model::command::{
     AdjustInstance, Adjustment, AllowSource, Change, Command, ConfirmNotification, Deregister,
-    ExpireLeases, Expiry, Forget, KnownRoute, MoveRollout, Register, RegisterBatch, RemoveSource,
-    Revoke, Rollback, RollbackTarget, ServiceShift, SetStatus, Share, Shift, StartRollout,
-    SyncInstances, Target, Teardown, TeardownTarget, Undo, UpdateRollout,
+    ExpireLeases, Expiry, Forget, KnownRoute, MoveRollout, Register, RemoveSource, Revoke,
+    Rollback, RollbackTarget, ServiceShift, SetStatus, Share, Shift, StartRollout, SyncInstances,
+    Target, Teardown, TeardownTarget, Undo, UpdateRollout,
 };
 use crate::model::deploy::KnownDeploy;
-use crate::model::instance::{BatchInstance, DeclaredStatus, InstanceSpec, LeaseKey};
+use crate::model::instance::{DeclaredStatus, InstanceSpec, LeaseKey};
 use crate::model::route::{BasisPoints, Weights};
 use crate::model::rule::{Rule, Rules};
 use crate::model::text::Author;
@@ -24,7 +24,6 @@ oneof!(Command {
     6 Rollback: Wire<Rollback> = [message],
     7 Teardown: Wire<Teardown> = [message],
     8 AdjustInstance: Wire<AdjustInstance> = [message],
-    9 RegisterBatch: Wire<RegisterBatch> = [message],
     10 Forget: Wire<Forget> = [message],
     11 SetClusterVersion: u32 = [uint32],
     12 Revoke: Wire<Revoke> = [message],
@@ -79,17 +78,6 @@ message!(InstanceSpec {
     10 tls_identity: Option<String> = [string, optional],
     11 may_take_address: bool = [bool],
     12 registered_by: String = [string],
-});
-
-message!(RegisterBatch {
-    1 first: Option<Wire<Register>> = [message, optional],
-    2 others: Vec<Wire<BatchInstance>> = [message, repeated],
-});
-
-message!(BatchInstance {
-    1 id: String = [string],
-    2 address: String = [string],
-    3 status: u32 = [uint32],
 });
 
 enumeration!(DeclaredStatus {

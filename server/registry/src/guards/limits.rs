@@ -7,18 +7,16 @@ use crate::model::rejection::Rejection;
 use crate::model::service::Service;
 use crate::model::validation_error::Invalid;
 
-/// Checks that registering `ids`, each with `metadata`, stays within the service's limits.
+/// Checks that registering `id` with `metadata` stays within the service's limits.
 ///
-/// For instances that are already registered, only the increase counts.
+/// For an instance that is already registered, only the increase counts.
 pub(crate) fn check_instance_limits(
     service: &Service,
-    ids: &[&InstanceId],
+    id: &InstanceId,
     metadata: &Metadata,
 ) -> Result<(), Rejection> {
-    let registered = || ids.iter().filter_map(|id| service.instance(id));
-    let remaining = INSTANCES_MAX.saturating_sub(service.instances.len());
-    // The first comparison is a fast path that usually avoids looking up which IDs already exist.
-    if ids.len() > remaining && ids.len() - registered().count() > remaining {
+    let registered = service.instance(id);
+    if registered.is_none() && service.instances.len() >= INSTANCES_MAX {
         return Err(Rejection::Full {
             description: format!("the number of instances in {}", service.name),
             limit: INSTANCES_MAX as u64,
@@ -28,9 +26,8 @@ pub(crate) fn check_instance_limits(
     }
 
     let remaining = SERVICE_METADATA_BYTES_MAX.saturating_sub(service.instances.metadata_bytes());
-    let added = metadata.bytes() * ids.len();
-    let replaced = registered().map(|instance| instance.metadata_bytes());
-    if added > remaining && added > remaining + replaced.sum::<usize>() {
+    let replaced = registered.map_or(0, |instance| instance.metadata_bytes());
+    if metadata.bytes() > remaining + replaced {
         return Err(Rejection::Full {
             description: format!("the number of metadata bytes in {}", service.name),
             limit: SERVICE_METADATA_BYTES_MAX as u64,

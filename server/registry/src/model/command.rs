@@ -7,7 +7,7 @@ use std::time::Duration;
 use prost::bytes::Bytes;
 
 use crate::model::deploy::KnownDeploy;
-use crate::model::instance::{BatchInstance, DeclaredStatus, InstanceSpec, LeaseKey, Ttl};
+use crate::model::instance::{DeclaredStatus, InstanceSpec, LeaseKey, Ttl};
 use crate::model::name::{GroupName, InstanceId, ServiceName};
 use crate::model::policy::RoutePolicy;
 use crate::model::revision::Revision;
@@ -47,8 +47,6 @@ pub enum Command {
     Teardown(Teardown),
     /// Drain or undrain an instance.
     AdjustInstance(AdjustInstance),
-    /// Register several instances with the same attributes.
-    RegisterBatch(RegisterBatch),
     /// Remove services that have no instances.
     Forget(Forget),
     /// Revoke or restore identities.
@@ -79,7 +77,6 @@ impl Command {
     pub(crate) fn identity(&self) -> Option<&Identity> {
         match self {
             Self::Register(request) => Some(&request.instance.registered_by),
-            Self::RegisterBatch(request) => Some(&request.first.instance.registered_by),
             Self::Deregister(request) => Some(&request.identity),
             Self::Shift(request) => Some(&request.change.author.identity),
             Self::Rollback(request) => Some(&request.change.author.identity),
@@ -160,27 +157,6 @@ impl KnownRoute {
             policy: self.policy,
             rules: self.rules.clone(),
             bucket_order: self.weights.bucket_order(&self.bucket_order),
-        }
-    }
-}
-
-/// Atomically registers several instances that share their attributes.
-///
-/// This is much cheaper than one command per instance.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RegisterBatch {
-    /// The first instance, whose attributes apply to the whole batch.
-    pub first: Register,
-    /// The remaining instances. Duplicate IDs are rejected.
-    pub others: Vec<BatchInstance>,
-}
-
-impl From<RegisterBatch> for Command {
-    fn from(batch: RegisterBatch) -> Self {
-        if batch.others.is_empty() {
-            Self::Register(batch.first)
-        } else {
-            Self::RegisterBatch(batch)
         }
     }
 }

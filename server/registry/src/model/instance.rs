@@ -168,27 +168,6 @@ pub struct InstanceSpec {
     pub registered_by: Identity,
 }
 
-/// The [`InstanceSpec`] fields that vary within a batch.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BatchInstance {
-    /// The instance ID, unique within the service.
-    pub id: InstanceId,
-    /// The address that callers connect to.
-    pub address: Address,
-    /// The instance's self-reported status.
-    pub status: DeclaredStatus,
-}
-
-impl From<InstanceSpec> for BatchInstance {
-    fn from(spec: InstanceSpec) -> Self {
-        Self {
-            id: spec.id,
-            address: spec.address,
-            status: spec.status,
-        }
-    }
-}
-
 /// A registered instance, including its lease and any drain.
 ///
 /// Instances are shared with published views, so updates are copy-on-write.
@@ -238,20 +217,22 @@ pub(crate) struct Process {
 
 impl Instance {
     pub(crate) fn new(
-        member: BatchInstance,
+        id: InstanceId,
+        address: Address,
+        declared_status: DeclaredStatus,
         process: Process,
         attributes: Attributes,
         lease: Revision,
     ) -> Self {
         Self {
-            id: member.id,
-            address: member.address,
+            id,
+            address,
             attributes,
             process_id: process.id,
             address_since: process.first_lease.map_or(lease, |first| first.min(lease)),
             lease,
             suspect_since: Revision(0),
-            declared_status: member.status,
+            declared_status,
             force_drained: false,
             is_torn_down: false,
             status_sequence: 0,

@@ -219,47 +219,18 @@ fn two_live_processes_at_one_address_conflict() {
 }
 
 #[test]
-fn batch_registration_emits_bounded_address_reuse_events() {
-    let mut world = World::default();
-    let old = ["a", "b", "c"].map(|id| register_at_shared_address(&mut world, "old", id, 1));
-    let new = ["d", "e", "f"].map(|id| shared_address_spec(id, 2));
-    world.apply(&register_batch("new", &new)).unwrap();
-    let is_reuse = |event: &&Event| matches!(event, Event::AddressReused { .. });
-    // The registry checks the old instances against at most two of the new ones.
-    assert!(world.events.iter().filter(is_reuse).count() <= 2 * old.len());
-    assert_eq!(world.registry.displaced_leases(), old);
-}
-
-#[test]
 fn service_has_a_limited_number_of_instances_at_one_address() {
     let mut world = World::default();
     let specs: Vec<_> = (0..=INSTANCES_PER_ADDRESS_MAX)
         .map(|number| shared_address_spec(&format!("i{number}"), 1))
         .collect();
-    let rejected = world.apply(&register_batch("s", &specs)).unwrap_err();
-    assert!(matches!(rejected, Rejection::Full { .. }), "{rejected:?}");
-    world.apply(&register_batch("s", &specs[1..])).unwrap();
+    world.register_all("s", &specs[1..]);
     let rejected = world.apply(&register_spec("s", specs[0].clone()));
     assert!(
         matches!(rejected, Err(Rejection::Full { .. })),
         "{rejected:?}"
     );
     // The limit doesn't prevent re-registration, and it applies per service.
-    world.apply(&register_batch("s", &specs[1..])).unwrap();
-    world.apply(&register_batch("t", &specs[1..])).unwrap();
-}
-
-/// Duplicates would share a lease, and the metadata of the instance they replace would be
-/// subtracted twice.
-#[test]
-fn batch_with_duplicate_ids_is_rejected() {
-    let mut world = World::default();
-    for ids in [["a", "a", "b"], ["a", "b", "b"]] {
-        let specs = ids.map(|id| shared_address_spec(id, 0));
-        let rejected = world.rejected(&register_batch("s", &specs));
-        assert!(
-            matches!(&rejected, Rejection::Invalid(invalid) if invalid.field == "others.id"),
-            "{rejected}"
-        );
-    }
+    world.register_all("s", &specs[1..]);
+    world.register_all("t", &specs[1..]);
 }

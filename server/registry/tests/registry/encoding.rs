@@ -60,7 +60,6 @@ fn commands() -> Vec<Command> {
         teardown("catalog", "v1", forced()),
         adjust("catalog", "a", Adjustment::Drain(None)),
         adjust("catalog", "a", Adjustment::Undrain),
-        register_batch("catalog", &[spec("v1", "a"), spec("v1", "b")]),
         forget(&["catalog", "cart"]),
         revoke("spiffe://trimtab/service/cart", false),
         Command::SetClusterVersion(1),

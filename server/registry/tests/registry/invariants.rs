@@ -166,12 +166,7 @@ pub(crate) fn check_step(before: &Registry, world: &World, command: &Command, ou
     }
     assert_eq!(expected, leases(&world.registry));
 
-    let registers = match command {
-        Command::Register(request) => Some(request),
-        Command::RegisterBatch(request) => Some(&request.first),
-        _ => None,
-    };
-    if let Some(request) = registers {
+    if let Command::Register(request) = command {
         let name = request.service.as_str();
         let route = old.get(name).map(|view| &view.route);
         let dark = route.is_none_or(|route| *route == new[name].route);

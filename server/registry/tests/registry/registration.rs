@@ -5,7 +5,7 @@ use std::time::Duration;
 use trimtab_registry::command::{Adjustment, Command, KnownRoute};
 use trimtab_registry::event::Event;
 use trimtab_registry::history::ChangeKind;
-use trimtab_registry::instance::{DeclaredStatus, Instance, Metadata, Status, Ttl};
+use trimtab_registry::instance::{DeclaredStatus, Metadata, Status, Ttl};
 use trimtab_registry::limits::{GROUPS_MAX, INSTANCES_MAX, SERVICE_METADATA_BYTES_MAX};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::{Missing, Rejection, RollbackBlocked};
@@ -147,69 +147,6 @@ fn registration_replaces_the_earlier_one_and_keeps_its_drain() {
         (&group("v2"), Status::Ready, 100)
     );
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:DARK");
-}
-
-#[test]
-fn batch_registers_as_single_registrations_would() {
-    let specs: Vec<_> = ["a", "b", "c"].map(|id| spec("v1", id)).into();
-    let mut together = World::with(&[("v0", 1)]);
-    let mut apart = World::with(&[("v0", 1)]);
-    // Instance b is already registered.
-    together.register("s", "v0", "b");
-    apart.register("s", "v0", "b");
-
-    let outcome = together.apply(&register_batch("s", &specs)).unwrap();
-    let at = together.registry.applied().revision();
-    let (revision, lease) = (at, at);
-    assert_eq!(outcome, Outcome::Registered { revision, lease });
-    let changed = Event::ServiceChanged(service("s"));
-    let changes = together.events.iter().filter(|event| **event == changed);
-    assert_eq!(changes.count(), 1);
-
-    for spec in specs {
-        apart.apply(&register_spec("s", spec)).unwrap();
-    }
-    let emitted = |world: &World| {
-        let view = world.registry.view(&service("s")).unwrap();
-        let one = |instance: &std::sync::Arc<Instance>| {
-            let key = (
-                instance.id().clone(),
-                instance.group().clone(),
-                instance.address().clone(),
-            );
-            (key, instance.metadata(), instance.status())
-        };
-        view.instances.iter().map(one).collect::<Vec<_>>()
-    };
-    assert_eq!(emitted(&together), emitted(&apart));
-    assert_eq!(together.groups("s"), apart.groups("s"));
-}
-
-#[test]
-fn batch_registers_all_instances_or_none() {
-    let mut world = World::with(&[("v1", 1)]);
-    let ids: Vec<_> = (1..INSTANCES_MAX)
-        .map(|number| format!("i{number}"))
-        .collect();
-    let specs: Vec<_> = ids.iter().map(|id| spec("v1", id)).collect();
-    // Fill the service to one instance below its limit.
-    world.apply(&register_batch("s", &specs[1..])).unwrap();
-    let two = [spec("v1", "i1"), spec("v1", "one-too-many")];
-    let rejected = world.apply(&register_batch("s", &two)).unwrap_err();
-    assert!(matches!(rejected, Rejection::Full { .. }), "{rejected:?}");
-    assert_eq!(world.status("s", "i1"), None);
-    // This batch fits because i2 is already registered, so only i1 counts toward the limit.
-    let again = [spec("v1", "i1"), spec("v1", "i2")];
-    world.apply(&register_batch("s", &again)).unwrap();
-    assert_eq!(world.status("s", "i1"), Some(Status::Ready));
-
-    let mut drains = spec("v1", "i3");
-    drains.status = DeclaredStatus::Draining;
-    let rejected = world.apply(&register_batch("s", &[spec("v1", "i2"), drains]));
-    assert!(
-        matches!(rejected, Err(Rejection::Invalid(_))),
-        "{rejected:?}"
-    );
 }
 
 #[test]
@@ -378,7 +315,7 @@ fn total_metadata_per_service_is_limited() {
     let room = SERVICE_METADATA_BYTES_MAX / 4_096;
     let ids: Vec<_> = (0..room).map(|number| format!("i{number}")).collect();
     let specs: Vec<_> = ids.iter().map(|id| spec_with(id, 4_096)).collect();
-    world.apply(&register_batch("s", &specs)).unwrap();
+    world.register_all("s", &specs);
     let rejected = world.apply(&register_spec("s", spec_with("one-more", 512)));
     assert!(
         matches!(rejected, Err(Rejection::Full { .. })),

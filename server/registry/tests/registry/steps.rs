@@ -41,7 +41,7 @@ pub(crate) enum Step {
     Register {
         service_name: &'static str,
         group: &'static str,
-        ids: Vec<&'static str>,
+        id: &'static str,
         address: &'static str,
         process_id: u32,
         capacity: u32,
@@ -183,19 +183,16 @@ pub(crate) fn steps() -> impl Strategy<Value = Step> {
     let register = (
         select(&SERVICES),
         select(&GROUPS),
-        prop_oneof![
-            3 => select(&INSTANCES).prop_map(|id| vec![id]),
-            1 => vec(select(&INSTANCES), 2..5),
-        ],
+        select(&INSTANCES),
         (select(&ADDRESSES), 0..4u32),
         select(&[1u32, 50, 100, 10_000][..]),
         statuses(),
     )
         .prop_map(
-            |(service_name, group, ids, (address, process_id), capacity, status)| Step::Register {
+            |(service_name, group, id, (address, process_id), capacity, status)| Step::Register {
                 service_name,
                 group,
-                ids,
+                id,
                 address,
                 process_id,
                 capacity,
@@ -365,20 +362,20 @@ impl Step {
             Step::Register {
                 service_name,
                 group,
-                ids,
+                id,
                 address,
                 process_id,
                 capacity: new,
                 status,
             } => {
-                let specs = ids.into_iter().map(|id| InstanceSpec {
+                let sent = InstanceSpec {
                     address: Address::parse(address).unwrap(),
                     process_id: NonZeroU32::new(process_id),
                     capacity: capacity(new),
                     status,
                     ..spec(group, id)
-                });
-                register_batch(service_name, &specs.collect::<Vec<_>>())
+                };
+                register_spec(service_name, sent)
             }
             Step::SetStatus(lease, status) => set_status(lease.key(registry), status),
             Step::Deregister(lease) => deregister(lease.key(registry)),

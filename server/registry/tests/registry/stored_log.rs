@@ -73,7 +73,7 @@ fn recorded_commands_have_their_recorded_outcomes() {
             types.push(kind);
         }
     }
-    assert_eq!(types.len(), 19, "the log lacks a command type");
+    assert_eq!(types.len(), 18, "the log lacks a command type");
 }
 
 #[test]

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, ExpireLeases, Forget, Register,
-    RegisterBatch, Revoke, Rollback, RollbackTarget, ServiceShift, SetStatus, Share, Shift, Target,
-    Teardown, TeardownTarget,
+    Revoke, Rollback, RollbackTarget, ServiceShift, SetStatus, Share, Shift, Target, Teardown,
+    TeardownTarget,
 };
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{
@@ -84,6 +84,13 @@ impl World {
     pub(crate) fn register(&mut self, service_name: &str, group_name: &str, id: &str) -> LeaseKey {
         self.apply(&register(service_name, group_name, id)).unwrap();
         self.lease(service_name, id)
+    }
+
+    pub(crate) fn register_all(&mut self, service_name: &str, specs: &[InstanceSpec]) {
+        for spec in specs {
+            self.apply(&register_spec(service_name, spec.clone()))
+                .unwrap();
+        }
     }
 
     pub(crate) fn lease(&self, service_name: &str, id: &str) -> LeaseKey {
@@ -279,15 +286,6 @@ pub(crate) fn register_spec(service_name: &str, spec: InstanceSpec) -> Command {
         known_route: None,
         started: None,
     })
-}
-
-/// Builds a batch registration. The specs may only differ in ID, address and status.
-pub(crate) fn register_batch(service_name: &str, specs: &[InstanceSpec]) -> Command {
-    let Command::Register(first) = register_spec(service_name, specs[0].clone()) else {
-        panic!("not a registration");
-    };
-    let others = specs[1..].iter().cloned().map(Into::into).collect();
-    RegisterBatch { first, others }.into()
 }
 
 pub(crate) fn set_status(lease: LeaseKey, status: DeclaredStatus) -> Command {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tonic::Status;
 use tracing::warn;
 use trimtab_registry::command::{
-    AdjustInstance, Adjustment, Change, KnownRoute, Register, RegisterBatch, SetStatus,
+    AdjustInstance, Adjustment, Change, KnownRoute, Register, SetStatus,
 };
 use trimtab_registry::drain::Drain;
 use trimtab_registry::instance::{self, DeclaredStatus, Instance, LeaseKey};
@@ -82,7 +82,7 @@ impl Target<'_> {
         let components = self.components();
         self.client.require_service(&self.service)?;
         let mut command = mapping::to_command(info).map_err(from_invalid)?;
-        components.cluster.raft.check_capacity(1)?;
+        components.cluster.raft.check_capacity()?;
         components.cluster.raft.read_barrier().await?;
 
         let existing = self.stored_instance();
@@ -296,18 +296,14 @@ impl Target<'_> {
             .any(|instance| instance.address() == address && !is_plaintext_registration(instance))
     }
 
-    async fn grant_lease(&self, mut first: Register) -> Result<Revision, Status> {
-        first.at = wall_clock::now();
+    async fn grant_lease(&self, mut request: Register) -> Result<Revision, Status> {
+        request.at = wall_clock::now();
         let reregistration = if self.registrar.warmup.is_active(self.components()) {
             Reregistration::AfterLostData
         } else {
             Reregistration::ForEachStatus
         };
-        let batch = RegisterBatch {
-            first,
-            others: Vec::new(),
-        };
-        Ok(self.writer().register(batch, reregistration).await?.lease)
+        Ok(self.writer().register(request, reregistration).await?.lease)
     }
 
     /// Guesses the service's route after the cluster has lost its data.

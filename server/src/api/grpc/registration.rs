@@ -4,17 +4,13 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
-use tokio::task::coop::consume_budget;
 use tonic::{Request, Response, Status, Streaming};
-use trimtab_proto::v1::register_batch_result::Result as BatchResult;
 use trimtab_proto::v1::registration_server::Registration;
 use trimtab_proto::v1::{
-    DeregisterRequest, DeregisterResponse, KeepaliveRequest, KeepaliveResponse,
-    RegisterBatchRequest, RegisterBatchResponse, RegisterBatchResult, RegisterError,
-    RegisterRequest, RegisterResponse, SetStatusRequest, SetStatusResponse,
+    DeregisterRequest, DeregisterResponse, KeepaliveRequest, KeepaliveResponse, RegisterRequest,
+    RegisterResponse, SetStatusRequest, SetStatusResponse,
 };
-use trimtab_registry::command::RegisterBatch;
-use trimtab_registry::name::ServiceName;
+use trimtab_registry::command::Register;
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::revision::Revision;
 
@@ -25,7 +21,6 @@ use crate::convert;
 use crate::errors::from_invalid;
 use crate::instances::writer::{Grant, Reregistration};
 use crate::net::admission::quota::{Permit, Resource};
-use crate::raft::request::COMMANDS_MAX;
 use crate::wall_clock;
 
 const RENEWALS_PER_TTL: u32 = 3;
@@ -40,16 +35,11 @@ impl RegistrationService {
         RegistrationService { components }
     }
 
-    /// Sheds the request early if too many changes are already pending.
-    fn check_capacity(&self, changes: usize) -> Result<(), Status> {
-        Ok(self.components.cluster.raft.check_capacity(changes)?)
-    }
-
     fn build_command(
         &self,
         client: &ClientConnection,
         mut request: RegisterRequest,
-    ) -> Result<RegisterBatch, Status> {
+    ) -> Result<Register, Status> {
         self.components
             .cluster
             .require_registry(client, request.cluster_id)?;
@@ -89,27 +79,6 @@ impl RegistrationService {
     }
 }
 
-/// Counts the instances in an RPC, failing if there are none or too many.
-fn count_instances(requests: &[RegisterRequest]) -> Result<usize, Status> {
-    let count = requests
-        .iter()
-        .map(|request| 1 + request.others.len())
-        .sum();
-    if (1..=COMMANDS_MAX).contains(&count) {
-        Ok(count)
-    } else {
-        let rule = "must register 1 to 1,000 instances; split larger batches";
-        Err(from_invalid(Invalid::new("requests", count, rule)))
-    }
-}
-
-fn rejection_result(status: Status) -> BatchResult {
-    BatchResult::Rejected(RegisterError {
-        code: status.code() as u32,
-        message: status.message().to_owned(),
-    })
-}
-
 type KeepaliveStream = Pin<Box<dyn Stream<Item = Result<KeepaliveResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
@@ -120,56 +89,12 @@ impl Registration for RegistrationService {
     ) -> Result<Response<RegisterResponse>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        self.check_capacity(count_instances(std::slice::from_ref(&request))?)?;
+        self.components.cluster.raft.check_capacity()?;
 
         let command = self.build_command(&client, request)?;
         let writer = self.components.writer(&client);
         let grant = writer.register(command, self.reregistration()).await?;
         Ok(Response::new(self.build_response(&grant)))
-    }
-
-    async fn register_batch(
-        &self,
-        request: Request<RegisterBatchRequest>,
-    ) -> Result<Response<RegisterBatchResponse>, Status> {
-        let client = ClientConnection::from_extensions(request.extensions())?;
-        let requests = request.into_inner().requests;
-        self.check_capacity(count_instances(&requests)?)?;
-
-        for request in &requests {
-            self.components
-                .cluster
-                .require_registry(&client, request.cluster_id)?;
-            // Reject the whole batch on a permission error, because building 1,000 separate errors
-            // would take milliseconds. Invalid names are rejected individually below.
-            if let Ok(service) = ServiceName::parse(&request.service) {
-                client.require_service(&service)?;
-            }
-        }
-
-        let mut commands = Vec::with_capacity(requests.len());
-        for request in requests {
-            // Yield periodically so that a large batch doesn't starve Raft and other tasks.
-            consume_budget().await;
-            commands.push(self.build_command(&client, request));
-        }
-
-        let writer = self.components.writer(&client);
-        let grants = writer
-            .register_each(commands, self.reregistration())
-            .await?;
-
-        let mut results = Vec::with_capacity(grants.len());
-        for grant in grants {
-            let result = match grant {
-                Ok(grant) => BatchResult::Registered(self.build_response(&grant)),
-                Err(status) => rejection_result(status),
-            };
-            results.push(RegisterBatchResult {
-                result: Some(result),
-            });
-        }
-        Ok(Response::new(RegisterBatchResponse { results }))
     }
 
     type KeepaliveStream = KeepaliveStream;

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use trimtab_registry::command::{
-    Command, Deregister, ExpireLeases, Register, RegisterBatch, SetStatus,
-};
+use trimtab_registry::command::{Command, Deregister, ExpireLeases, Register, SetStatus};
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{
     Capacity, DeclaredStatus, InstanceSpec, LeaseKey, Metadata, Status, Ttl,
@@ -117,14 +115,10 @@ impl Leader {
         self.key(service, id)
     }
 
-    /// Registers all instances in one command, so that their leases have the same revision.
     fn register_many(&mut self, service: &str, count: usize) -> Vec<LeaseKey> {
-        let one = |i| registration("", service, &format!("i{i}"));
-        let others = (1..count).map(|i| one(i).instance.into()).collect();
-        let first = one(0);
-        self.apply(&RegisterBatch { first, others }.into());
-        let key = |i| self.key(service, &format!("i{i}"));
-        (0..count).map(key).collect()
+        (0..count)
+            .map(|i| self.register(service, &format!("i{i}")))
+            .collect()
     }
 
     fn key(&self, service: &str, id: &str) -> LeaseKey {

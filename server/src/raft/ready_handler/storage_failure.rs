@@ -175,11 +175,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             Input::Install { message, .. } => failure.observe_leader(&message),
             // Don't forward proposals to the leader. A halted replica doesn't apply entries, so it
             // would never see their results.
-            Input::Propose(proposals) | Input::ProposePriority(proposals) => {
-                for (_, reply) in proposals {
-                    let reason = failure.reason.clone();
-                    let _ = reply.send(Err(ProposeError::Halted { reason }));
-                }
+            Input::Propose(_, reply) | Input::ProposePriority(_, reply) => {
+                let reason = failure.reason.clone();
+                let _ = reply.send(Err(ProposeError::Halted { reason }));
             }
             Input::ExpireLeases(_, reply) => {
                 let _ = reply.send(Err(ProposeError::NotLeader { leader: None }));

@@ -246,7 +246,7 @@ fn propose(
 ) -> oneshot::Receiver<Result<ProposalResult, ProposeError>> {
     let (reply, response) = oneshot::channel();
     let command: Bytes = encode_command(&register("catalog", instance));
-    let input = Input::Propose(vec![(command, reply)]);
+    let input = Input::Propose(command, reply);
     handler.run_round([input], 0).expect("works");
     response
 }
@@ -260,7 +260,7 @@ fn all_proposals_of_a_round_share_one_write() {
         .map(|number| {
             let (reply, response) = oneshot::channel();
             let command = encode_command(&register("catalog", &format!("i{number}")));
-            (Input::Propose(vec![(command, reply)]), response)
+            (Input::Propose(command, reply), response)
         })
         .unzip();
     handler.run_round(inputs, 0).expect("works");

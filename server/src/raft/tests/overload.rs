@@ -9,13 +9,10 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use trimtab_registry::cluster_version::SUPPORTED;
 use trimtab_registry::command::{Command, ExpireLeases};
-use trimtab_registry::instance::{METADATA_VALUE_BYTES_MAX, Metadata};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::state::Registry;
 
 use super::super::error::ProposeError;
-use super::super::handle::CLIENT_WEIGHT_MAX;
-use super::super::request::COMMANDS_MAX;
 use super::super::testing::register;
 use super::recorder::{WAIT_TIMEOUT, wait_for_status};
 use super::single_replica::start_in;
@@ -24,12 +21,6 @@ use crate::raft::request::Priority;
 /// Returns an expiry command with no leases.
 fn expire_leases() -> Command {
     Command::ExpireLeases(ExpireLeases::default())
-}
-
-/// Returns registrations for `count` instances.
-fn registrations(count: usize) -> Vec<Command> {
-    let names = (0..count).map(|number| format!("i{number}"));
-    names.map(|name| register("catalog", &name)).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,7 +32,7 @@ async fn full_queue_rejects_clients_but_admits_expiries_and_operators() {
     let first = handle.clone();
     let first = tokio::spawn(async move { first.propose(register("catalog", "first")).await });
     // The Raft thread is blocked on the first change, so these reads fill its queue.
-    while handle.check_capacity(1).is_ok() {
+    while handle.check_capacity().is_ok() {
         let reader = handle.clone();
         tokio::spawn(async move { reader.read_barrier().await });
         yield_now().await;
@@ -76,8 +67,7 @@ async fn full_queue_rejects_clients_but_admits_expiries_and_operators() {
     first.await.expect("no panic").expect("is applied");
     let again = handle.propose(register("catalog", "late")).await;
     assert!(again.is_ok(), "{again:?}");
-    assert!(handle.check_capacity(CLIENT_WEIGHT_MAX).is_ok());
-    assert!(handle.check_capacity(CLIENT_WEIGHT_MAX + 1).is_err());
+    assert!(handle.check_capacity().is_ok());
     handle.shutdown().await;
 }
 
@@ -104,47 +94,5 @@ async fn slow_reads_do_not_hold_up_a_change() {
     for read in join_all(reads).await {
         read.expect("no panic").expect("has a result");
     }
-    handle.shutdown().await;
-}
-
-#[tokio::test]
-async fn batch_results_are_in_command_order() {
-    let directory = tempfile::tempdir().expect("tempdir");
-    let (handle, _) = start_in(directory.path());
-    let mut commands = registrations(20);
-    if let Command::Register(rejected) = &mut commands[7] {
-        rejected.instance.status = trimtab_registry::instance::DeclaredStatus::Draining;
-    }
-    let outcomes = handle.propose_many(&commands).await.expect("accepted");
-    assert_eq!(outcomes.len(), 20);
-    let mut last = 0;
-    for (index, outcome) in outcomes.iter().enumerate() {
-        match outcome {
-            Ok(Outcome::Registered { lease, .. }) => {
-                assert!(lease.0 > last);
-                last = lease.0;
-            }
-            other => {
-                assert_eq!(index, 7, "{other:?}");
-                assert!(matches!(other, Err(ProposeError::Rejected(_))), "{other:?}");
-            }
-        }
-    }
-    handle.shutdown().await;
-}
-
-#[tokio::test]
-async fn idle_replica_accepts_the_largest_batch_of_large_commands() {
-    let directory = tempfile::tempdir().expect("tempdir");
-    let (handle, _) = start_in(directory.path());
-    let mut commands = registrations(COMMANDS_MAX);
-    for command in &mut commands {
-        if let Command::Register(register) = command {
-            let pair = |number| (format!("k{number}"), "x".repeat(METADATA_VALUE_BYTES_MAX));
-            register.instance.metadata = Metadata::new((0..4).map(pair).collect()).expect("small");
-        }
-    }
-    let outcomes = handle.propose_many(&commands).await.expect("accepted");
-    assert!(outcomes.iter().all(Result::is_ok));
     handle.shutdown().await;
 }

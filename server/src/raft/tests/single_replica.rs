@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tokio::runtime::Handle as RuntimeHandle;
 use trimtab_proto::internal::v1::RaftRequest;
-use trimtab_registry::command::{Command, RegisterBatch};
+use trimtab_registry::command::{Change, Command, Forget};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Revision;
@@ -191,9 +191,11 @@ async fn command_that_is_too_large_is_rejected() {
     let Command::Register(first) = register("catalog", "i1") else {
         panic!("registers");
     };
-    let others = vec![first.instance.clone().into(); COMMAND_BYTES_MAX / 8];
-    let huge = RegisterBatch { first, others };
-    let rejected = handle.propose(huge.into()).await;
+    let huge = Forget {
+        services: vec![first.service; COMMAND_BYTES_MAX / 8],
+        change: Change::default(),
+    };
+    let rejected = handle.propose(Command::Forget(huge)).await;
     assert!(
         matches!(rejected, Err(ProposeError::TooLarge { .. })),
         "{rejected:?}"

@@ -55,11 +55,11 @@ impl<'a> RegistrationKey<'a> {
     }
 
     /// Returns the key of the instance that `request` would register.
-    pub fn from_request(request: &'a Register, id: &'a InstanceId, address: &'a Address) -> Self {
+    pub fn from_request(request: &'a Register) -> Self {
         Self {
             service: &request.service,
-            id,
-            address,
+            id: &request.instance.id,
+            address: &request.instance.address,
             group: &request.instance.group,
             zone: &request.instance.zone,
             capacity: request.instance.capacity.get(),

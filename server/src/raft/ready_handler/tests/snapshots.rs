@@ -22,7 +22,7 @@ fn propose_all(handler: &mut TestHandler, numbers: std::ops::Range<usize>) {
         .map(|number| {
             let (reply, response) = oneshot::channel();
             let command = encode_command(&large_command(number));
-            (Input::Propose(vec![(command, reply)]), response)
+            (Input::Propose(command, reply), response)
         })
         .unzip();
     handler.run_round(inputs, 0).expect("works");
@@ -81,7 +81,7 @@ fn snapshot_is_retried_after_a_disk_failure() {
         set_broken(&disk, true);
         let command = encode_command(&large_command(900));
         let (reply, _response) = oneshot::channel();
-        let propose = Input::Propose(vec![(command, reply)]);
+        let propose = Input::Propose(command, reply);
         handler.run_round([propose], 0).expect("works");
         assert!(handler.status().halted.is_some());
         let late = written.or_else(run);
