@@ -53,10 +53,9 @@ run exits with its program's exit code, 128 + the signal that killed the program
   127  the program does not exist (command_not_found)";
 
 /// Maps request fields in the registry's validation errors to the flags that set them.
-const FLAGS_BY_FIELD: [(&str, &str); 27] = [
+const FLAGS_BY_FIELD: [(&str, &str); 26] = [
     ("bake", "--bake"),
     ("canary.basis_points", "--share"),
-    ("counter", "--counter"),
     ("ignore", "--ignore"),
     ("instance.capacity", "--capacity"),
     ("instance.id", "--id"),

@@ -58,8 +58,6 @@ pub(super) const KEBAB_CASE: &[&str] = &["Balancing"];
 
 /// Messages and enums that the HTTP API also accepts as input.
 const DESERIALIZABLE: &[&str] = &[
-    "CounterDirection",
-    "CounterRule",
     "IfHeld",
     "IfNoData",
     "IgnoreRule",

@@ -1,15 +1,15 @@
-//! The compact syntax of `--threshold`, `--ignore` and `--counter`.
+//! The compact syntax of `--threshold` and `--ignore`.
 //!
 //! Replicas also store plans in this syntax, so it can be extended but not changed. Parsing only
-//! checks the syntax: the registry validates signal names, ranges and selectors.
+//! checks the syntax: the registry validates signal names and ranges.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::v1::signal_threshold::Limit;
-use crate::v1::{CounterDirection, CounterRule, IgnoreRule, SignalThreshold};
+use crate::v1::{IgnoreRule, SignalThreshold};
 
-/// A malformed threshold, ignore rule or counter rule.
+/// A malformed threshold or ignore rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParseError {
@@ -21,9 +21,6 @@ pub enum ParseError {
         "must be a signal with an optional method, such as response-size or 'success-rate:GET /items'"
     )]
     Ignore,
-    /// The input isn't a valid [`CounterRule`].
-    #[error("must be must-not-rise=SELECTOR or must-not-fall=SELECTOR")]
-    Counter,
 }
 
 impl FromStr for SignalThreshold {
@@ -98,32 +95,5 @@ impl fmt::Display for IgnoreRule {
             "" => f.write_str(&self.signal),
             scope => write!(f, "{}:{scope}", self.signal),
         }
-    }
-}
-
-impl FromStr for CounterRule {
-    type Err = ParseError;
-
-    fn from_str(text: &str) -> Result<Self, ParseError> {
-        let (direction, selector) = match text.split_once('=') {
-            Some(("must-not-rise", selector)) => (CounterDirection::MustNotRise, selector),
-            Some(("must-not-fall", selector)) => (CounterDirection::MustNotFall, selector),
-            _ => return Err(ParseError::Counter),
-        };
-        Ok(Self {
-            selector: selector.to_owned(),
-            direction: direction.into(),
-        })
-    }
-}
-
-impl fmt::Display for CounterRule {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let direction = match self.direction() {
-            CounterDirection::MustNotRise => "must-not-rise",
-            CounterDirection::MustNotFall => "must-not-fall",
-            CounterDirection::Unspecified => "unknown",
-        };
-        write!(f, "{direction}={}", self.selector)
     }
 }

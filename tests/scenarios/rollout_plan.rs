@@ -1,4 +1,4 @@
-//! Validation of typed thresholds, ignore rules and counter rules.
+//! Validation of typed thresholds and ignore rules.
 
 use serde_json::json;
 use tonic::{Code, Status};
@@ -21,7 +21,6 @@ async fn incomplete_or_ambiguous_plan_rules_are_rejected() {
             plan: Plan {
                 thresholds: plan.thresholds,
                 ignore: plan.ignore,
-                counters: plan.counters,
                 ..Plan::default()
             },
             ..Start::default()
@@ -40,7 +39,6 @@ async fn incomplete_or_ambiguous_plan_rules_are_rejected() {
         json!({"thresholds": [{"signal": "latency", "limit": {"margin_percent": 1}}]}),
         json!({"thresholds": [{"signal": "latency", "limit": {"margin_ms": -1}}]}),
         json!({"ignore": [{"signal": "success-rate:GET /items"}]}),
-        json!({"counters": [{"selector": "rate(a)", "direction": "must_not_rise"}]}),
     ] {
         assert_eq!(
             code_for(plan.clone()).await,

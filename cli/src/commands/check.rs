@@ -3,7 +3,7 @@
 use clap::Args;
 use serde::Serialize;
 use trimtab_admin::AdminClient;
-use trimtab_proto::v1::{CounterRule, InspectMetricsRequest, InspectMetricsResponse};
+use trimtab_proto::v1::{InspectMetricsRequest, InspectMetricsResponse};
 
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
@@ -25,7 +25,7 @@ events.
 Examples:
   trimtab check
   trimtab check catalog
-  trimtab check catalog --instance v42-1 --counter must-not-fall=orders_total";
+  trimtab check catalog --instance v42-1";
 
 #[derive(Debug, Args)]
 pub(crate) struct CheckArgs {
@@ -35,10 +35,6 @@ pub(crate) struct CheckArgs {
     /// Instance to scrape metrics from [default: one ready instance per release]
     #[arg(long, value_name = "ID", requires = "service")]
     instance: Option<String>,
-
-    /// Also check that this counter exists, using the syntax of `rollout start`. Can be repeated
-    #[arg(long = "counter", value_name = "RULE=SELECTOR", requires = "service")]
-    counters: Vec<CounterRule>,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -175,7 +171,6 @@ async fn check_service(
     let request = InspectMetricsRequest {
         service: name.to_owned(),
         instance_id: args.instance.clone().unwrap_or_default(),
-        counters: args.counters.clone(),
     };
     let metrics = service::inspect(admin, &status, &request).await?;
 

@@ -72,11 +72,6 @@ pub struct SignalArgs {
     #[arg(long, value_name = "SIGNAL[:METHOD],...", value_delimiter = ',')]
     ignore: Vec<wire::IgnoreRule>,
 
-    /// Check a counter from the instances' metrics, such as
-    /// 'must-not-fall=orders_total{result="paid"}' or must-not-rise=retries_total. Can be repeated
-    #[arg(long = "counter", value_name = "RULE=SELECTOR")]
-    counters: Vec<wire::CounterRule>,
-
     /// Evaluate a PromQL query defined in the `serve --queries` file. Can be repeated
     #[arg(long = "query", value_name = "NAME")]
     queries: Vec<String>,
@@ -130,7 +125,6 @@ impl SignalArgs {
                 Some(IfNoData::Hold) => wire::IfNoData::Hold,
                 Some(IfNoData::Continue) => wire::IfNoData::Continue,
             },
-            counters: self.counters.clone(),
             queries: self.queries.clone(),
             allow_bypass: self.allow_bypass,
             ignore: self.ignore.clone(),

@@ -52,9 +52,6 @@ pub struct Plan {
     pub if_no_data: wire::IfNoData,
     /// Hold the rollout instead of rolling it back.
     pub report_only: bool,
-    /// Rules for counters in the instances' metrics, such as
-    /// `must-not-fall=orders_total{result="paid"}`.
-    pub counters: Vec<wire::CounterRule>,
     /// Names of PromQL queries defined in the `trimtab serve --queries` file.
     pub queries: Vec<String>,
     /// Whether the service may receive traffic that bypasses the weights.
@@ -256,7 +253,6 @@ impl Plan {
             bake: self.bake,
             thresholds: self.thresholds,
             if_no_data: self.if_no_data,
-            counters: self.counters,
             queries: self.queries,
             allow_bypass: self.allow_bypass,
             ignore: self.ignore,
@@ -284,7 +280,6 @@ impl Plan {
             if_held: or(self.if_held, other.if_held),
             if_no_data: or(self.if_no_data, other.if_no_data),
             report_only: or(self.report_only, other.report_only),
-            counters: or(self.counters, other.counters),
             queries: or(self.queries, other.queries),
             allow_bypass: or(self.allow_bypass, other.allow_bypass),
             ignore: or(self.ignore, other.ignore),
@@ -305,7 +300,6 @@ impl Plan {
             if_held: self.if_held.into(),
             if_no_data: self.if_no_data.into(),
             report_only: self.report_only,
-            counters: self.counters.clone(),
             queries: self.queries.clone(),
             allow_bypass: self.allow_bypass,
             ignore: self.ignore.clone(),

@@ -2305,8 +2305,6 @@ pub struct RolloutPlan {
     #[serde(deserialize_with = "crate::json::from_milliseconds")]
     #[serde(rename = "check_timeout_ms", serialize_with = "crate::json::milliseconds")]
     pub check_timeout: ::core::option::Option<::prost_types::Duration>,
-    #[prost(message, repeated, tag = "13")]
-    pub counters: ::prost::alloc::vec::Vec<CounterRule>,
     #[prost(bool, tag = "14")]
     pub allow_bypass: bool,
     #[prost(string, repeated, tag = "15")]
@@ -2352,20 +2350,6 @@ pub struct IgnoreRule {
     pub signal: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub scope: ::prost::alloc::string::String,
-}
-#[derive(serde::Serialize)]
-#[derive(serde::Deserialize)]
-#[serde(deny_unknown_fields)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CounterRule {
-    #[prost(string, tag = "1")]
-    pub selector: ::prost::alloc::string::String,
-    #[prost(enumeration = "CounterDirection", tag = "2")]
-    #[serde(
-        deserialize_with = "crate::json::from_name::<crate::v1::CounterDirection, _>"
-    )]
-    #[serde(serialize_with = "crate::json::name::<crate::v1::CounterDirection, _, _>")]
-    pub direction: i32,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2551,40 +2535,6 @@ impl RolloutCause {
             "ROLLOUT_CAUSE_SERVICE_WORSE" => Some(Self::ServiceWorse),
             "ROLLOUT_CAUSE_CANARY_SUSPECTED" => Some(Self::CanarySuspected),
             "ROLLOUT_CAUSE_NO_DATA" => Some(Self::NoData),
-            _ => None,
-        }
-    }
-}
-#[derive(serde::Serialize)]
-#[derive(serde::Deserialize)]
-#[serde(deny_unknown_fields)]
-#[serde(rename_all = "snake_case")]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum CounterDirection {
-    #[serde(rename = "unknown", skip_deserializing)]
-    Unspecified = 0,
-    MustNotRise = 1,
-    MustNotFall = 2,
-}
-impl CounterDirection {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "COUNTER_DIRECTION_UNSPECIFIED",
-            Self::MustNotRise => "COUNTER_DIRECTION_MUST_NOT_RISE",
-            Self::MustNotFall => "COUNTER_DIRECTION_MUST_NOT_FALL",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "COUNTER_DIRECTION_UNSPECIFIED" => Some(Self::Unspecified),
-            "COUNTER_DIRECTION_MUST_NOT_RISE" => Some(Self::MustNotRise),
-            "COUNTER_DIRECTION_MUST_NOT_FALL" => Some(Self::MustNotFall),
             _ => None,
         }
     }
@@ -4733,14 +4683,12 @@ pub struct ListRolloutsResponse {
     pub possibly_stale: bool,
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InspectMetricsRequest {
     #[prost(string, tag = "1")]
     pub service: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub instance_id: ::prost::alloc::string::String,
-    #[prost(message, repeated, tag = "3")]
-    pub counters: ::prost::alloc::vec::Vec<CounterRule>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]

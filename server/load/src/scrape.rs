@@ -1,14 +1,14 @@
 //! Extracts request counts and resource usage from an instance's Prometheus metrics.
 //!
-//! [`parser`] reduces a response to a [`Scrape`], keeping the series listed in [`names`] and the
-//! plan's counters, and dropping health checks. [`Scrape::since`] then computes the increase
-//! between two scrapes and detects counter resets.
+//! [`parser`] reduces a response to a [`Scrape`], keeping the series listed in [`names`] and
+//! dropping health checks. [`Scrape::since`] then computes the increase between two scrapes and
+//! detects counter resets.
 
 pub mod error;
 pub mod names;
 pub mod parser;
 pub mod probes;
-pub mod series;
+mod series;
 
 use std::collections::BTreeMap;
 
@@ -103,11 +103,6 @@ impl Scrape {
             match metrics.get_mut(metric) {
                 Some(current) if *current >= reset_below => {
                     *current = (*current - previous).max(0.0)
-                }
-                // A `--counter` may really be a gauge, which can decrease. Drop that metric instead
-                // of the whole scrape.
-                _ if matches!(metric, Metric::Named(_)) => {
-                    metrics.remove(metric);
                 }
                 _ => return None,
             }

@@ -8,14 +8,10 @@ use std::path::Path;
 use trimtab_load::scrape::error::ScrapeError;
 use trimtab_load::scrape::names::Metric;
 use trimtab_load::scrape::parser::{Parser, ROUTES_MAX};
-use trimtab_load::scrape::series::Selector;
 use trimtab_load::scrape::{Scrape, probes};
 
 fn parse(text: impl AsRef<[u8]>) -> Result<Scrape, ScrapeError> {
-    let counters =
-        Selector::parse_all(&[r#"must-not-rise=orders_total{result="declined"}"#.to_owned()])
-            .unwrap();
-    let mut parser = Parser::new(vec!["/up".to_owned()], counters);
+    let mut parser = Parser::new(vec!["/up".to_owned()]);
     text.as_ref()
         .chunks(1_000)
         .try_for_each(|chunk| parser.feed(chunk))?;
@@ -99,12 +95,9 @@ fn handlers_named_after_probe_paths_are_excluded() {
 
 #[test]
 fn bad_lines_are_skipped_and_other_pages_are_errors() {
-    let text = "\n<html>\nprocess_open_fds NaN\norders_total{result=\"x 9\n\
-                orders_total { a=\"\\\"}\\\\\", result=\"declined\", } 3 1700000000\r\n";
-    assert_eq!(
-        parse(text).unwrap().metrics,
-        [(Metric::Named(0), 3.0)].into()
-    );
+    let text = "\n<html>\nprocess_open_fds NaN\nprocess_open_fds{result=\"x 9\n\
+                process_open_fds { a=\"\\\"}\\\\\", result=\"declined\", } 3 1700000000\r\n";
+    assert_eq!(parse(text).unwrap().metrics, [(Metric::Files, 3.0)].into());
     for page in [
         "<html>\n<p>process_open_fds 3</p>\n</html>",
         &format!(
@@ -124,15 +117,6 @@ fn bad_lines_are_skipped_and_other_pages_are_errors() {
         parse("http_requests_total 5").unwrap_err(),
         ScrapeError::NoMetrics
     );
-    for text in ["", "a{b=~\"c\"}", "a{b!=\"c\"}", "rate(a)"] {
-        assert!(
-            Selector::parse_all(&[format!("must-not-rise={text}")]).is_err(),
-            "{text}"
-        );
-    }
-    for text in ["orders_total", "must-rise=orders_total", r#"a{b="c"}"#] {
-        assert!(Selector::parse_all(&[text.to_owned()]).is_err(), "{text}");
-    }
 }
 
 #[test]
@@ -169,9 +153,8 @@ fn invalid_value_is_skipped_without_distorting_counters() {
             http_request_duration_seconds_count{{path="/b",code="200"}} {value}
             http_request_duration_seconds_sum{{path="/b",code="200"}} {count}
             http_request_duration_seconds_count{{path="/c",code="200"}} {count}
-            process_cpu_seconds_total {value}
-            orders_total{{result="declined",shop="a"}} {value}
-            orders_total{{result="declined",shop="b"}} {count}"#
+            process_cpu_seconds_total{{worker="a"}} {value}
+            process_cpu_seconds_total{{worker="b"}} {count}"#
         ))
         .unwrap()
     };
@@ -192,7 +175,7 @@ fn invalid_value_is_skipped_without_distorting_counters() {
         });
         assert_eq!(
             Vec::from_iter(found),
-            ["/c (1) {}", "/a (2), /c (2) {Named(0): 2.0}", "/c (3) {}"],
+            ["/c (1) {}", "/a (2), /c (2) {Cpu: 2.0}", "/c (3) {}"],
             "{bad}"
         );
     }

@@ -166,8 +166,6 @@ pub enum Caveat {
     Compiling,
     NotRising,
     MayHaveLeveledOff,
-    NoCounter,
-    CounterOnlyInControl,
     NewlyCompressed,
 }
 

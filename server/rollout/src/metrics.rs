@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use trimtab_load::methods::Methods;
 use trimtab_load::scrape::error::ScrapeError;
-use trimtab_load::scrape::series::Selector;
 use trimtab_load::scrape::{INSTANCES_MAX, Scrape, probes};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::table::Table;
@@ -53,8 +52,6 @@ pub struct ScrapeTarget {
     pub(crate) service_index: usize,
     /// The instance to scrape.
     pub instance: Arc<Instance>,
-    /// The plan's `--counter` selectors.
-    pub counters: Vec<Selector>,
     /// Whether the previous scrape was slow or large. Expensive scrapes must not delay the others.
     pub is_expensive: bool,
 }
@@ -152,7 +149,6 @@ impl Metrics {
         });
 
         let mut targets = Vec::new();
-        let counters = Selector::parse_all(&rollout.plan.counters).unwrap_or_default();
         for (side, instance) in selected {
             let scrapes = self
                 .instances
@@ -164,7 +160,6 @@ impl Metrics {
                     rollout: rollout.id,
                     service_index,
                     instance: Arc::clone(instance),
-                    counters: counters.clone(),
                     is_expensive: scrapes.is_expensive,
                 });
             }

@@ -111,13 +111,6 @@ pub(crate) const SIGNALS: &[Signal] = &[
         source: Source::Means(resources::growth, Schedule::AtEndOfBake),
     },
     Signal {
-        name: COUNTERS,
-        compares: "each --counter, per request",
-        threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
-        exception: "at the end of the bake",
-        source: Source::Means(resources::counters, Schedule::AtEndOfBake),
-    },
-    Signal {
         name: QUERIES,
         compares: "each --query result",
         threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
@@ -150,7 +143,6 @@ pub(crate) const IN_FLIGHT: &str = "in-flight";
 pub(crate) const TRAFFIC: &str = "traffic";
 pub(crate) const SERVICE: &str = "service";
 const RESPONSE_SIZE: &str = "response-size";
-const COUNTERS: &str = "counters";
 const QUERIES: &str = "queries";
 
 /// A count signal fails when its evidence (an e-value) reaches this level. The probability of

@@ -4,7 +4,6 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Duration;
 
-use trimtab_load::scrape::series::Selector;
 use trimtab_proto::CHECK_OUTPUT_BYTES_MAX;
 use trimtab_proto::v1;
 use trimtab_registry::command::{NewCanary, StartRollout, UpdateRollout};
@@ -115,7 +114,6 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         if_held,
         if_no_data,
         report_only: wire.report_only,
-        counters: encode_rules("counter", &wire.counters)?,
         queries: sorted_and_unique(wire.queries),
         allow_bypass: wire.allow_bypass,
         ignore: sorted_and_unique(encode_rules("ignore", &wire.ignore)?),
@@ -126,7 +124,6 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
 
     plan.check()?;
     check_options(&plan)?;
-    Selector::parse_all(&plan.counters)?;
     Ok(plan)
 }
 
@@ -239,7 +236,6 @@ pub(crate) fn rollout_plan(plan: &Plan) -> v1::RolloutPlan {
         if_held: if_held.into(),
         if_no_data: if_no_data.into(),
         report_only: plan.report_only,
-        counters: decode_rules(&plan.counters),
         queries: plan.queries.clone(),
         allow_bypass: plan.allow_bypass,
         ignore: decode_rules(&plan.ignore),

@@ -118,11 +118,7 @@ impl Operations {
 
     /// Returns the requests that `instance` serves between two scrapes.
     async fn sample_requests(&self, instance: &Instance) -> Result<Table, SampleError> {
-        let scrape = async || {
-            self.scraper
-                .scrape_on_demand(instance, &[], SAMPLE_WINDOW)
-                .await
-        };
+        let scrape = async || self.scraper.scrape_on_demand(instance, SAMPLE_WINDOW).await;
 
         let started = Instant::now();
         let first = scrape().await?;

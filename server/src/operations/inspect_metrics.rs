@@ -2,7 +2,6 @@
 
 use tonic::Status;
 use trimtab_load::scrape::names::{Metric, Peer};
-use trimtab_load::scrape::series::Selector;
 use trimtab_load::scrape::{Scrape, probes};
 use trimtab_proto::requests::method::OTHER;
 use trimtab_proto::v1::{InspectMetricsRequest, InspectMetricsResponse, InspectedMetric};
@@ -28,8 +27,6 @@ impl Operations {
         request: InspectMetricsRequest,
     ) -> Result<InspectMetricsResponse, Status> {
         let name = ServiceName::parse(&request.service).map_err(from_invalid)?;
-        let counters: Vec<String> = request.counters.iter().map(ToString::to_string).collect();
-        let counters = Selector::parse_all(&counters).map_err(from_invalid)?;
         client.require_deployer_of(&self.cluster.raft.registry(), &name)?;
 
         self.cluster.raft.operator_read_barrier().await?;
@@ -66,7 +63,7 @@ impl Operations {
             .map_err(|error| scrape_error(String::new(), error))?;
         let scrape = self
             .scraper
-            .scrape_on_demand(instance, &counters, SCRAPE_TIMEOUT)
+            .scrape_on_demand(instance, SCRAPE_TIMEOUT)
             .await
             .map_err(|error| scrape_error(format!(" at {endpoint}"), error))?;
 
@@ -74,7 +71,7 @@ impl Operations {
             instance_id: instance.id().to_string(),
             group: instance.group().to_string(),
             endpoint: endpoint.to_string(),
-            metrics: [request_rows(&scrape), process_rows(&scrape, &counters)].concat(),
+            metrics: [request_rows(&scrape), process_rows(&scrape)].concat(),
         })
     }
 }
@@ -132,8 +129,8 @@ fn request_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
     ]
 }
 
-/// Returns the rows for resource usage, outbound requests and custom counters.
-fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> {
+/// Returns the rows for resource usage and outbound requests.
+fn process_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
     let value = |metric| {
         scrape.metrics.get(&metric).map(|value| match metric {
             Metric::Cpu => format!("{value:.1} s"),
@@ -164,27 +161,13 @@ fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> 
         .map(|metric| metric_row(metric, "outbound-requests"))
         .collect();
     if outbound_rows.is_empty() {
-        let advice = "enable Spring Boot, OpenTelemetry or gRPC client metrics, or specify your own with \
-             --counter";
+        let advice = "enable Spring Boot, OpenTelemetry or gRPC client metrics";
         rows.push(row("outbound requests", "outbound-requests", None, advice));
     }
 
     rows.extend(outbound_rows);
     rows.extend(Metric::GAUGES.map(|metric| metric_row(metric, "resource-growth")));
 
-    for (index, counter) in counters.iter().enumerate() {
-        let mut counter_row = row(
-            &counter.series,
-            "counters",
-            value(Metric::Named(index)),
-            "check the metric name; no series matches it",
-        );
-        if counter_row.found == "0" {
-            counter_row.advice =
-                "the counter is still zero, or no series matches these labels".to_owned();
-        }
-        rows.push(counter_row);
-    }
     rows
 }
 

@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 use trimtab_load::scrape::Scrape;
 use trimtab_load::scrape::error::ScrapeError;
 use trimtab_load::scrape::parser::Parser;
-use trimtab_load::scrape::series::Selector;
 use trimtab_registry::instance::Instance;
 use trimtab_rollout::ScrapeTarget;
 use trimtab_tls::Credentials;
@@ -95,7 +94,7 @@ impl Scraper {
         let mut bytes_read = 0;
         let result = timeout(
             SCRAPE_TIMEOUT,
-            self.fetch_and_parse(pool, &target.instance, &target.counters, &mut bytes_read),
+            self.fetch_and_parse(pool, &target.instance, &mut bytes_read),
         )
         .await;
 
@@ -108,13 +107,13 @@ impl Scraper {
     pub(crate) async fn scrape_on_demand(
         &self,
         instance: &Instance,
-        counters: &[Selector],
+
         max_wait: Duration,
     ) -> Result<Scrape, ScrapeError> {
         let _permit = self.on_demand.acquire(max_wait).await?;
         timeout(
             max_wait,
-            self.fetch_and_parse(&self.on_demand, instance, counters, &mut 0),
+            self.fetch_and_parse(&self.on_demand, instance, &mut 0),
         )
         .await
         .unwrap_or(Err(ScrapeError::Timeout))
@@ -125,13 +124,13 @@ impl Scraper {
         &self,
         pool: &Pool,
         instance: &Instance,
-        counters: &[Selector],
+
         bytes_read: &mut usize,
     ) -> Result<Scrape, ScrapeError> {
         let endpoint = Endpoint::from_instance(instance)?;
         let (mut body, _connection) = self.connector.get(&endpoint).await?;
 
-        let mut parser = Parser::new(endpoint.probes, counters.to_vec());
+        let mut parser = Parser::new(endpoint.probes);
         let mut large_permit = None;
         while let Some(frame) = body.frame().await {
             let data = frame

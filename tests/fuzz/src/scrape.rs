@@ -2,7 +2,6 @@
 
 use trimtab_load::scrape::Scrape;
 use trimtab_load::scrape::parser::{Parser, ROUTES_MAX};
-use trimtab_load::scrape::series::Selector;
 
 use crate::Target;
 
@@ -40,10 +39,7 @@ fn run(input: &[u8]) -> Option<()> {
 }
 
 fn parse(input: &[u8], part_bytes: usize) -> Option<Scrape> {
-    let counters =
-        Selector::parse_all(&[r#"must-not-rise=orders_total{result="declined"}"#.to_owned()])
-            .expect("valid");
-    let mut parser = Parser::new(Vec::new(), counters);
+    let mut parser = Parser::new(Vec::new());
     input
         .chunks(part_bytes)
         .try_for_each(|part| parser.feed(part))

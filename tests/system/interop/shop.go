@@ -11,12 +11,9 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"sync/atomic"
 	"time"
 
 	grpcprometheus "github.com/grpc-ecosystem/go-grpc-prometheus"
-	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"go.opentelemetry.io/contrib/instrumentation/net/http/otelhttp"
 	"go.opentelemetry.io/otel"
@@ -27,8 +24,6 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 )
-
-var requests atomic.Int64
 
 func main() {
 	if os.Args[1] == "call" {
@@ -48,17 +43,11 @@ func main() {
 func httpHandler(other string, fails bool) http.Handler {
 	otel.SetMeterProvider(metric.NewMeterProvider(metric.WithReader(must(otelprometheus.New()))))
 	client := &http.Client{Transport: otelhttp.NewTransport(&http.Transport{})}
-	orders := promauto.NewCounterVec(prometheus.CounterOpts{Name: "orders_total"}, []string{"result"})
 	routes := http.NewServeMux()
 	routes.HandleFunc("/orders/{id}", func(response http.ResponseWriter, _ *http.Request) {
-		// Each order makes two outgoing calls, and every third one is declined.
+		// Each order makes two outgoing calls.
 		get(client, other+"/stock")
 		get(client, other+"/stock")
-		result := "accepted"
-		if requests.Add(1)%3 == 0 {
-			result = "declined"
-		}
-		orders.WithLabelValues(result).Inc()
 		if fails {
 			response.WriteHeader(500)
 		}

@@ -90,7 +90,6 @@ pub(super) async fn check_other_releases(
         let request = InspectMetricsRequest {
             service: status.service.clone(),
             instance_id: instance.id.clone(),
-            ..InspectMetricsRequest::default()
         };
         match inspect(admin, status, &request).await? {
             Metrics::Scraped(response) => {

@@ -70,7 +70,7 @@ fn flags_override_plan_file() {
 fn signal_flags_become_typed_plan_rules() {
     let releases = Releases::new(CATALOG);
     let start = "rollout start catalog v2 --threshold latency=1.5x,cpu=+2ms,error-rate=+0.5%,response-size=+9 \
-                 --ignore success-rate:/shop.Cart/Get --counter must-not-fall=orders_total";
+                 --ignore success-rate:/shop.Cart/Get";
     releases.expect(0, start);
 
     let plan = &releases.rollout()["plan"];
@@ -84,10 +84,6 @@ fn signal_flags_become_typed_plan_rules() {
     assert_eq!(
         plan["ignore"],
         json!([{"signal": "success-rate", "scope": "/shop.Cart/Get"}])
-    );
-    assert_eq!(
-        plan["counters"],
-        json!([{"selector": "orders_total", "direction": "must_not_fall"}])
     );
 }
 

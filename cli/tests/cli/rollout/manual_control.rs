@@ -76,11 +76,7 @@ fn invalid_plan_error_identifies_flag() {
         let rejected = releases.expect_error(2, "invalid_argument", &start);
         assert_contains_in_order(&rejected.stderr, &[flag]);
     }
-    for malformed in [
-        "--threshold latency=2",
-        "--ignore response-size:",
-        "--counter orders",
-    ] {
+    for malformed in ["--threshold latency=2", "--ignore response-size:"] {
         releases.expect(2, &format!("rollout start catalog v2 {malformed}"));
     }
     let usage = releases.expect(2, "rollout start catalog v2 --check true --no-wait");

@@ -311,9 +311,9 @@ fn annotation_accepts_only_plan_flags() {
         serde_json::from_value(json!({ "strategy": { "canary": { "stableService": "a" } } }))
             .unwrap();
     let plan = spec
-        .plan(r#"--steps 10%,50% --counter 'must-not-rise=a{b="c d"}'"#)
+        .plan("--steps 10%,50% --ignore 'success-rate:GET /old'")
         .unwrap();
-    assert_eq!(plan.counters[0].selector, r#"a{b="c d"}"#);
+    assert_eq!(plan.ignore[0].scope, "GET /old");
     assert_eq!(
         (plan.allow_bypass, plan.teardown_after),
         (true, Some(TEARDOWN_AFTER))

@@ -34,8 +34,6 @@ pub enum Metric {
     Outgoing(Peer),
     /// Failed outgoing requests.
     Failed(Peer),
-    /// The plan's `--counter` at this index.
-    Named(usize),
     /// Process start time, in seconds since the Unix epoch.
     StartTime,
     /// Open files.
@@ -194,7 +192,6 @@ impl Metric {
                 Redis => "Redis commands",
                 Sql => "SQL connections",
             },
-            Metric::Named(_) => "counter",
             StartTime => "start time",
             Files => "open files",
             Threads => "threads",

@@ -13,7 +13,7 @@ use super::names::{
     GRPC_METHOD_LABELS, HTTP_METHOD_LABELS, METRIC_SERIES, Metric, Peer, REQUEST_SERIES,
     ROUTE_LABELS, RequestSeries, STATUS_LABELS,
 };
-use super::series::{Labels, Selector, split_name};
+use super::series::{Labels, split_name};
 use super::{Scrape, SumKey, probes};
 use crate::table::{Row, Sums};
 
@@ -38,14 +38,10 @@ const UNKNOWN_ROUTES_MAX: usize = ROUTES_MAX / 2;
 /// Largest valid sample value. Real counters never reach it, and it keeps sums finite.
 const VALUE_MAX: f64 = 1e19;
 
-/// Placeholder series name for the plan's counters, which are identified by index.
-const NO_SERIES_NAME: &str = "";
-
 /// Incrementally parses one scrape response.
 #[derive(Debug, Default)]
 pub struct Parser {
     probes: Vec<String>,
-    counters: Vec<Selector>,
     bytes_read: usize,
     /// The incomplete line left over from the previous chunk.
     partial_line: Vec<u8>,
@@ -65,10 +61,9 @@ enum SeriesKind {
 
 impl Parser {
     /// Creates a parser that ignores requests to `probes`, the instance's health and metrics paths.
-    pub fn new(probes: Vec<String>, counters: Vec<Selector>) -> Parser {
+    pub fn new(probes: Vec<String>) -> Parser {
         Parser {
             probes,
-            counters,
             ..Parser::default()
         }
     }
@@ -156,17 +151,6 @@ impl Parser {
         {
             let value = value.map(|value| value * series.factor);
             self.add_metric(series.metric, series.name, &labels, value);
-        }
-
-        for index in 0..self.counters.len() {
-            if self.counters[index].name == name
-                && let Some((labels, value)) = parse_sample(rest)
-            {
-                // Add 0 if the labels don't match, to record that the counter exists.
-                let matches = self.counters[index].matches(&labels);
-                let value = if matches { value } else { Some(0.0) };
-                self.add_to_sum(Metric::Named(index), NO_SERIES_NAME, value);
-            }
         }
     }
 

@@ -1,26 +1,8 @@
 //! Parses series names and labels in the Prometheus text format, version 0.0.4.
 
-use trimtab_proto::v1::{CounterDirection, CounterRule};
-use trimtab_registry::printable::is_printable;
-use trimtab_registry::rejection::Invalid;
-
-const SELECTORS_MAX: usize = 8;
-const SELECTOR_BYTES_MAX: usize = 256;
-
 /// Label name-value pairs. Values are left escaped.
 #[derive(Debug, Default)]
 pub(super) struct Labels<'a>(Vec<(&'a str, &'a str)>);
-
-/// A parsed `--counter`, such as `must-not-rise=orders_total{result="declined"}`.
-#[derive(Clone, Debug)]
-pub struct Selector {
-    /// The metric name and labels, as written.
-    pub series: String,
-    /// Whether a regression is a decrease, as with paid orders, rather than an increase.
-    pub must_not_fall: bool,
-    pub(super) name: String,
-    labels: Vec<(String, String)>,
-}
 
 /// Splits `text` into a leading metric or label name, which may be empty, and the remainder.
 pub(super) fn split_name(text: &str) -> (&str, &str) {
@@ -75,61 +57,5 @@ impl<'a> Labels<'a> {
                 .find(|(name, value)| name == wanted && !value.is_empty())
         };
         names.iter().find_map(find_label).map(|(_, value)| *value)
-    }
-}
-
-impl Selector {
-    /// Parses a plan's counters.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if there are more than 8, or if one is malformed or exceeds 256 bytes.
-    pub fn parse_all(texts: &[String]) -> Result<Vec<Selector>, Invalid> {
-        if texts.len() > SELECTORS_MAX {
-            return Err(Invalid::new(
-                "counters",
-                texts.len(),
-                "must have at most 8 entries",
-            ));
-        }
-
-        let requirement = "must be must-not-rise= or must-not-fall= followed by NAME or \
-             NAME{LABEL=\"VALUE\",...}, up to 256 bytes in total";
-        texts
-            .iter()
-            .map(|text| {
-                Selector::parse(text).ok_or_else(|| Invalid::new("counter", text, requirement))
-            })
-            .collect()
-    }
-
-    fn parse(text: &str) -> Option<Selector> {
-        let rule: CounterRule = text.parse().ok()?;
-        let series = rule.selector.as_str();
-        if text.len() > SELECTOR_BYTES_MAX {
-            return None;
-        }
-
-        let (name, rest) = split_name(series);
-        let (Labels(labels), rest) = Labels::parse(rest)?;
-        if name.is_empty() || !rest.is_empty() || !text.chars().all(is_printable) {
-            return None;
-        }
-
-        Some(Selector {
-            series: series.to_owned(),
-            must_not_fall: rule.direction() == CounterDirection::MustNotFall,
-            name: name.to_owned(),
-            labels: labels
-                .into_iter()
-                .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                .collect(),
-        })
-    }
-
-    pub(super) fn matches(&self, labels: &Labels<'_>) -> bool {
-        self.labels
-            .iter()
-            .all(|(name, value)| labels.first(&[name]).unwrap_or("") == value)
     }
 }

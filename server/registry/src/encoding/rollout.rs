@@ -152,7 +152,6 @@ message!(Plan {
     10 ignore: Vec<String> = [string, repeated],
     11 teardown_after_seconds: Option<u32> = [uint32, optional],
     12 check_timeout_seconds: u32 = [uint32],
-    13 counters: Vec<String> = [string, repeated],
     14 allow_bypass: bool = [bool],
     15 queries: Vec<String> = [string, repeated],
     16 is_bake: bool = [bool],

@@ -65,8 +65,6 @@ impl MessageFormatter<'_> {
             Caveat::Compiling => "the canary's JVM is still compiling".into(),
             Caveat::NotRising => "it isn't growing".into(),
             Caveat::MayHaveLeveledOff => "it may have leveled off".into(),
-            Caveat::NoCounter => "neither release exports the counter".into(),
-            Caveat::CounterOnlyInControl => "only the control exports the counter".into(),
             Caveat::NewlyCompressed => "responses are now compressed".into(),
         }
     }

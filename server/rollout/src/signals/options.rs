@@ -7,9 +7,7 @@ use trimtab_proto::v1::{IgnoreRule, MetricUnit, SignalRule, SignalThreshold};
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::rollout::Plan;
 
-use super::{
-    COUNTERS, ERROR_RATE, QUERIES, RESPONSE_SIZE, RESPONSES, SIGNALS, SUCCESS_RATE, Signal, Source,
-};
+use super::{ERROR_RATE, QUERIES, RESPONSE_SIZE, RESPONSES, SIGNALS, SUCCESS_RATE, Signal, Source};
 use crate::settings::Settings;
 
 /// Maximum number of `--threshold` entries, and of `--ignore` entries.
@@ -120,13 +118,10 @@ pub fn signal_rules(plan: &Plan) -> Vec<SignalRule> {
 
 /// Returns the signals that apply to a plan.
 pub(crate) fn signals_for(plan: &Plan) -> impl Iterator<Item = &'static Signal> {
-    let has_counters = !plan.counters.is_empty();
     let has_queries = !plan.queries.is_empty();
-    SIGNALS.iter().filter(move |signal| match signal.name {
-        COUNTERS => has_counters,
-        QUERIES => has_queries,
-        _ => true,
-    })
+    SIGNALS
+        .iter()
+        .filter(move |signal| signal.name != QUERIES || has_queries)
 }
 
 /// Returns the plan's settings for the named signal, or for the first if the name is unknown.

@@ -1,10 +1,9 @@
-//! The `cpu`, `outbound-requests`, `resource-growth` and `counters` signals, which are based on
-//! instance metrics.
+//! The `cpu`, `outbound-requests` and `resource-growth` signals, which are based on instance
+//! metrics.
 
 use std::collections::BTreeSet;
 
 use trimtab_load::scrape::names::{Metric, Peer};
-use trimtab_load::scrape::series::Selector;
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::MetricUnit;
 
@@ -201,33 +200,6 @@ pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -
     });
 
     require_any(samples.collect(), NoData::NoGaugeSeries)
-}
-
-/// Measures each of the plan's counters per request served.
-pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings) -> SampleResult {
-    let releases = comparable_releases(context)?;
-    let counters = Selector::parse_all(&context.rollout.plan.counters).unwrap_or_default();
-    let samples = counters.iter().enumerate().map(|(index, counter)| {
-        let metric = Metric::Named(index);
-        let mut sample = per_request_sample(&counter.series, metric, releases, settings.threshold);
-        sample.rule.must_not_fall = counter.must_not_fall;
-
-        // Many exporters create series lazily, so a missing one counts as 0.
-        let caveat = match releases.map(|release| release.window.counters.get(&metric)) {
-            Sides {
-                canary: None,
-                control: None,
-            } => Caveat::NoCounter,
-            Sides {
-                canary: None,
-                control: Some(1.0..),
-            } if !counter.must_not_fall => Caveat::CounterOnlyInControl,
-            _ => return sample,
-        };
-        sample.rule.cap = Some(SeverityCap::new(Classification::Skipped, caveat));
-        sample
-    });
-    Ok(samples.collect())
 }
 
 /// Returns both releases' metrics, or the reason they can't be compared.

@@ -70,15 +70,10 @@ fn with_metrics(instances: usize) -> Log {
 
 impl Bake {
     fn start() -> Bake {
-        Bake::with_counters(&[])
-    }
-
-    fn with_counters(counters: &[&str]) -> Bake {
         let mut log = with_metrics(2);
         log.start(Plan {
             steps: vec![5_000],
             bake_seconds: 100,
-            counters: counters.iter().map(|text| (*text).to_owned()).collect(),
             ..Plan::default()
         });
         let analyzer = Analyzer::new(&log.rollout(), &History::default());
@@ -105,7 +100,7 @@ impl Bake {
                 .iter()
                 .zip(work)
             {
-                let mut parser = Parser::new(Vec::new(), target.counters.clone());
+                let mut parser = Parser::new(Vec::new());
                 if let Some(Work {
                     requests,
                     failed,
@@ -275,31 +270,6 @@ fn instance_with_resetting_counters_is_excluded() {
             .map(Some),
         )
         .assert("cpu", Fail, "CPU time");
-}
-
-#[test]
-fn counter_only_fails_in_its_configured_direction() {
-    let idle = Work {
-        cpu: 0.0,
-        ..BASELINE
-    };
-    for (rule, work, verdict) in [
-        ("must-not-fall", idle, Fail),
-        ("must-not-fall", EXPENSIVE, Pass),
-        ("must-not-rise", idle, Pass),
-        ("must-not-rise", EXPENSIVE, Fail),
-    ] {
-        Bake::with_counters(&[&format!("{rule}=process_cpu_seconds_total")])
-            .run(25, canary(work))
-            .assert("counters", verdict, "");
-    }
-}
-
-#[test]
-fn missing_counter_is_skipped() {
-    Bake::with_counters(&["must-not-fall=orders_total"])
-        .run(25, canary(BASELINE))
-        .assert("counters", Skipped, "neither release exports the counter");
 }
 
 #[test]

@@ -104,7 +104,6 @@ fn matches_rule(signal: &SignalResult, rule: &str) -> bool {
         "error-rate" | "latency" => signal.name == rule,
         "cpu" => is_over("CPU"),
         "outgoing failed" => is_over("failed outgoing"),
-        "counter" => is_over("orders_total"),
         "share" => signal.message.contains("but should have served"),
         "scrape" => signal.message.contains("to scrape"),
         name => is_over(name),
@@ -126,7 +125,6 @@ fn bake(names: [&str; 2]) -> Vec<SignalResult> {
         bake_seconds: 5 * (end - EARLIER_STEPS) as u32,
         // At 1 req/s, some recordings contain fewer requests than a bake requires.
         if_no_data: IfNoData::Continue,
-        counters: vec![r#"must-not-rise=orders_total{result="declined"}"#.to_owned()],
         ..Plan::default()
     });
     let rollout = log.rollout();
@@ -138,7 +136,7 @@ fn bake(names: [&str; 2]) -> Vec<SignalResult> {
             let text = recordings[usize::from(group == "v1")][number.parse::<usize>().unwrap()]
                 .get(row)
                 .unwrap();
-            let mut parser = Parser::new(Vec::new(), target.counters.clone());
+            let mut parser = Parser::new(Vec::new());
             parser.feed(text.as_bytes()).unwrap();
             analyzer.add_scrape(
                 &target,

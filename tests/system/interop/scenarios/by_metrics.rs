@@ -17,7 +17,6 @@ use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
 
-const COUNTER: &str = r#"orders_total{result="declined"}"#;
 const FROM_METRICS: &str = "Based on instance metrics";
 
 /// DNS callers don't send load reports, so the rollout relies entirely on instance metrics.
@@ -34,7 +33,6 @@ pub(crate) fn with_dns_callers(installs: &Installs, directory: &Path) {
         ("served requests", "30"),
         ("routes", "1"),
         ("outgoing HTTP requests", "60"),
-        (COUNTER, "10"),
     ];
     assert_found(&fixture, counts);
     // Ignore the exit code: `check` fails because the service has no callers yet.
@@ -121,10 +119,15 @@ fn start_shop(
 fn assert_found<const N: usize>(fixture: &Fixture, expected: [(&str, &str); N]) {
     let expected = BTreeMap::from(expected.map(|(name, value)| (name, Value::from(value))));
     assert_eventually_eq("the metrics of v1", &expected, || {
-        let inspect = ["check", SERVICE, "--instance", "v1"];
-        let counter = format!("must-not-rise={COUNTER}");
-        let flags = ["--counter", &counter, "--output=json", "--timeout=1m"];
-        let printed = fixture.registry.run(&[inspect, flags].concat()).stdout;
+        let check = [
+            "check",
+            SERVICE,
+            "--instance",
+            "v1",
+            "--output=json",
+            "--timeout=1m",
+        ];
+        let printed = fixture.registry.run(&check).stdout;
         let response: Value = serde_json::from_str(&printed).expect("JSON");
         let metrics = response["metrics"]["metrics"].as_array().expect("metrics");
         let found = |name| metrics.iter().find(|metric| metric["name"] == name);

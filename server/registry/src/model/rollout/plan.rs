@@ -46,8 +46,6 @@ pub struct Plan {
     pub report_only: bool,
     /// Signals to ignore, either entirely or for one method, as in `success-rate:GET /items`.
     pub ignore: Vec<String>,
-    /// Instance counter selectors, each prefixed with `must-not-rise=` or `must-not-fall=`.
-    pub counters: Vec<String>,
     /// Names of operator-defined PromQL queries to include in the analysis.
     pub queries: Vec<String>,
     /// Whether to tolerate traffic that bypasses the weights.
@@ -98,7 +96,6 @@ impl Default for Plan {
             if_no_data: IfNoData::Hold,
             report_only: false,
             ignore: Vec::new(),
-            counters: Vec::new(),
             queries: Vec::new(),
             allow_bypass: false,
             teardown_after_seconds: None,
@@ -167,7 +164,6 @@ impl Plan {
             if_no_data,
             report_only: _,
             ignore,
-            counters,
             queries,
             allow_bypass,
             teardown_after_seconds: _,
@@ -176,7 +172,6 @@ impl Plan {
 
         self.thresholds == *thresholds
             && self.ignore == *ignore
-            && self.counters == *counters
             && self.queries == *queries
             && self.if_no_data == *if_no_data
             && self.allow_bypass == *allow_bypass
