@@ -10,6 +10,7 @@ use std::time::Duration;
 use trimtab_proto::v1::watch_response::Kind;
 use trimtab_proto::v1::{WatchResponse, Welcome};
 use trimtab_registry::command::{Command, KnownRoute};
+use trimtab_registry::history::Provenance;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
@@ -78,7 +79,7 @@ impl LostRegistry {
             withdrawn: Vec::new(),
             deploy: view.deploy.clone(),
             baseline: view.baseline,
-            first_registration_at: view.first_registration_at,
+            provenance: Provenance::served(view.first_registration_at),
         }))
     }
 

@@ -10,7 +10,7 @@ use trimtab_registry::command::{
 };
 use trimtab_registry::deploy::KnownDeploy;
 use trimtab_registry::group::GroupState;
-use trimtab_registry::history::{ChangeKind, RouteChange};
+use trimtab_registry::history::{ChangeKind, Provenance, RouteChange};
 use trimtab_registry::limits::GROUPS_MAX;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::rejection::Invalid;
@@ -104,7 +104,7 @@ pub(super) fn parse_reported_route(
         received_at: at.saturating_sub(age.unwrap_or_default()),
         weights: parse_weights(&route.weights)?,
         policy: policy::parse(route.policy.unwrap_or_default())?,
-        first_registration_at: known.first_registration.as_ref().map(parse_timestamp),
+        provenance: Provenance::served(known.first_registration.as_ref().map(parse_timestamp)),
     })
 }
 
@@ -123,9 +123,12 @@ pub(crate) fn group_state(state: GroupState) -> v1::GroupState {
 
 pub(crate) fn change(change: &RouteChange) -> v1::RouteChange {
     let kind = match change.kind {
-        // Cluster ID 0 marks a route that was guessed rather than recovered, so report it as
-        // created.
-        ChangeKind::Created | ChangeKind::Recovered { cluster: 0, .. } => v1::ChangeKind::Created,
+        // A guessed route wasn't recovered from anywhere, so report it as created.
+        ChangeKind::Created
+        | ChangeKind::Recovered {
+            provenance: Provenance::Guessed(_),
+            ..
+        } => v1::ChangeKind::Created,
         ChangeKind::Canary => v1::ChangeKind::Canary,
         ChangeKind::Shift => v1::ChangeKind::Shift,
         ChangeKind::Switch => v1::ChangeKind::Switch,

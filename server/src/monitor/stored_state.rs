@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use trimtab_proto::v1::{Alarm, Deploy, DrainedInstance, Rollout};
 use trimtab_registry::address_index::{AddressConflict, UnprovenClaim};
-use trimtab_registry::history::ChangeKind;
+use trimtab_registry::history::{ChangeKind, Provenance};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rejection::TooFewReady;
 use trimtab_registry::route::Route;
@@ -70,7 +70,13 @@ impl StoredState {
         let age = |at: Timestamp| now.saturating_duration_since(at);
 
         let changes = service.history().map(|change| {
-            let is_guess = matches!(change.kind, ChangeKind::Recovered { cluster: 0, .. });
+            let is_guess = matches!(
+                change.kind,
+                ChangeKind::Recovered {
+                    provenance: Provenance::Guessed(_),
+                    ..
+                }
+            );
             let delay = if is_guess {
                 GUESS_DELAY
             } else {

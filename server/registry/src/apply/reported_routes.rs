@@ -21,7 +21,7 @@ use std::time::Duration;
 use crate::model::command::{Change, KnownRoute};
 use crate::model::deploy::{Analysis, Deploy};
 use crate::model::group::{Group, Standing};
-use crate::model::history::{ChangeKind, RouteChange};
+use crate::model::history::{ChangeKind, Provenance, RouteChange};
 use crate::model::limits::GROUPS_MAX;
 use crate::model::name::GroupName;
 use crate::model::policy::RoutePolicy;
@@ -38,60 +38,30 @@ const RECOVERY_WINDOW: Duration = Duration::from_secs(600);
 /// The cluster ID of a route that was guessed or restored from a snapshot.
 const NO_CLUSTER: u64 = 0;
 
-/// How a reported route originated, which determines its precedence when reports conflict.
-#[derive(Clone, Copy, Debug)]
-enum Provenance {
-    /// Created by [`KnownRoute::guess`] for a process that started at `since`.
-    Guessed { since: Timestamp },
-    /// The initial route of a service that first registered at `since`.
-    Initial { since: Timestamp },
-    /// Deliberately changed after the first registration.
-    Changed,
-}
-
-impl Provenance {
-    /// Derives the provenance from the fields of a report or a [`ChangeKind::Recovered`] entry.
-    fn new(cluster: u64, first_registration_at: Option<Timestamp>) -> Self {
-        match first_registration_at {
-            Some(since) if cluster == NO_CLUSTER => Self::Guessed { since },
-            Some(since) => Self::Initial { since },
-            None => Self::Changed,
-        }
-    }
-
-    fn guessed_since(self) -> Option<Timestamp> {
-        match self {
-            Self::Guessed { since } => Some(since),
-            Self::Initial { .. } | Self::Changed => None,
-        }
-    }
-}
-
 /// Returns whether to adopt a route that was reported at `time`.
 ///
 /// The report is adopted if the service has no route. It also replaces an initial route that is
 /// newer than the reported route, or a route recovered from an older revision of the same cluster.
 pub(crate) fn should_recover(service: &Service, time: Timestamp, report: &KnownRoute) -> bool {
-    let only_change = match service.history.len() {
-        1 => service.history.back(),
-        _ => None,
-    };
-
-    // Use the absolute difference, because clock skew between replicas can make a report appear
-    // older than the first change.
-    if only_change.is_some_and(|change| time.abs_diff(change.at) > RECOVERY_WINDOW) {
-        return false;
-    }
     // Never replace a route that an operator confirmed or that was restored from a snapshot.
     if service.is_confirmed || service.has_restored_route() {
         return false;
     }
 
-    let replaces = match only_change {
-        Some(change) => replaces_first_route(report, change),
-        None => service.history.is_empty(),
+    let mut changes = service.history();
+    let replaces = match (changes.next(), changes.next()) {
+        (None, _) => true,
+        (Some(first), None) => is_in_window(first, time) && replaces_first_route(report, first),
+        // The route has changed in this cluster, so every report is outdated.
+        (Some(_), Some(_)) => false,
     };
     replaces && can_have_groups(service, &report.route())
+}
+
+/// Returns whether `time` is within the recovery window that `first` opened.
+fn is_in_window(first: &RouteChange, time: Timestamp) -> bool {
+    // Clock skew between replicas can make a report appear older than the first change.
+    time.abs_diff(first.at) <= RECOVERY_WINDOW
 }
 
 /// Returns whether a reported route takes precedence over the route set by `first`.
@@ -103,21 +73,14 @@ fn replaces_first_route(report: &KnownRoute, first: &RouteChange) -> bool {
         ChangeKind::Recovered {
             cluster,
             revision,
-            first_registration_at,
-        } => match (
-            Provenance::new(cluster, first_registration_at),
-            report.provenance(),
-        ) {
+            provenance,
+        } => match (provenance, report.provenance) {
             // The earlier route wins. A reported guess also wins a tie.
-            (Guessed { since } | Initial { since }, Guessed { since: reported }) => {
-                reported <= since
-            }
-            (Guessed { since } | Initial { since }, Initial { since: reported }) => {
-                reported < since
-            }
+            (Guessed(since) | Initial(since), Guessed(reported)) => reported <= since,
+            (Guessed(since) | Initial(since), Initial(reported)) => reported < since,
             // A deliberately changed route beats a guessed or initial route.
-            (Guessed { .. } | Initial { .. }, Changed) => true,
-            (Changed, Guessed { .. } | Initial { .. }) => false,
+            (Guessed(_) | Initial(_), Changed) => true,
+            (Changed, Guessed(_) | Initial(_)) => false,
             // The newer route wins, but revisions can be compared only within one cluster.
             (Changed, Changed) => cluster == report.cluster && revision < report.revision,
         },
@@ -177,7 +140,7 @@ pub(crate) fn recover(
     let kind = ChangeKind::Recovered {
         cluster: report.cluster,
         revision: report.revision,
-        first_registration_at: report.first_registration_at,
+        provenance: report.provenance,
     };
     let new = NewRoute {
         route: Arc::clone(&route),
@@ -278,7 +241,7 @@ fn clear_route(service: &mut Service) {
 pub(crate) fn was_recovered_from(service: &Service, time: Timestamp, report: &KnownRoute) -> bool {
     service.history.back().is_some_and(|newest| {
         matches!(newest.kind, ChangeKind::Recovered { cluster, .. } if cluster == report.cluster)
-            && time.abs_diff(newest.at) <= RECOVERY_WINDOW
+            && is_in_window(newest, time)
     })
 }
 
@@ -294,7 +257,7 @@ impl KnownRoute {
             received_at: since,
             weights: route.weights,
             policy: route.policy,
-            first_registration_at: Some(since),
+            provenance: Provenance::Guessed(since),
             rules: route.rules,
             bucket_order: Vec::new(),
             rolled_back: Vec::new(),
@@ -302,10 +265,6 @@ impl KnownRoute {
             deploy: None,
             baseline: None,
         }
-    }
-
-    fn provenance(&self) -> Provenance {
-        Provenance::new(self.cluster, self.first_registration_at)
     }
 }
 
@@ -324,7 +283,9 @@ impl Service {
     /// created after the route.
     pub(crate) fn older_guess(&self, report: &KnownRoute) -> Option<KnownRoute> {
         let since = self.guessed_since()?;
-        let reported_since = report.provenance().guessed_since()?;
+        let Provenance::Guessed(reported_since) = report.provenance else {
+            return None;
+        };
         let weights = &self.route()?.weights;
 
         let wins = *weights != report.weights && since <= reported_since;
@@ -341,10 +302,9 @@ impl Service {
     fn guessed_since(&self) -> Option<Timestamp> {
         match self.history.back()?.kind {
             ChangeKind::Recovered {
-                cluster,
-                first_registration_at,
+                provenance: Provenance::Guessed(since),
                 ..
-            } => Provenance::new(cluster, first_registration_at).guessed_since(),
+            } => Some(since),
             _ => None,
         }
     }
@@ -407,7 +367,7 @@ impl Service {
                 received_at: Timestamp::UNIX_EPOCH,
                 weights: route.weights.clone(),
                 policy: route.policy,
-                first_registration_at: None,
+                provenance: Provenance::Changed,
                 rules: route.rules.clone(),
                 bucket_order: route.bucket_order.clone(),
                 rolled_back: Vec::new(),

@@ -10,6 +10,7 @@ use crate::model::command::{
     Target, Teardown, TeardownTarget, Undo, UpdateRollout,
 };
 use crate::model::deploy::KnownDeploy;
+use crate::model::history::Provenance;
 use crate::model::instance::{DeclaredStatus, InstanceSpec, LeaseKey};
 use crate::model::route::{BasisPoints, Weights};
 use crate::model::rule::{Rule, Rules};
@@ -45,13 +46,19 @@ message!(Register {
     6 started: Option<u64> = [uint64, optional],
 });
 
+oneof!(Provenance {
+    1 Guessed: u64 = [uint64],
+    2 Initial: u64 = [uint64],
+    ; 3 Changed,
+});
+
 message!(KnownRoute {
     1 cluster: u64 = [fixed64],
     2 revision: u64 = [uint64],
     3 received_at: u64 = [uint64],
     4 weights: Option<Wire<Weights>> = [message, optional],
     5 policy: Option<Wire<crate::model::policy::RoutePolicy>> = [message, optional],
-    6 first_registration_at: Option<u64> = [uint64, optional],
+    6 provenance: Option<Wire<Provenance>> = [message, optional],
     7 rules: Vec<Wire<Rule>> = [message, repeated],
     8 bucket_order: Vec<String> = [string, repeated],
     9 rolled_back: Vec<String> = [string, repeated],

@@ -16,7 +16,7 @@ use crate::model::command::{Adjustment, Target, TeardownTarget, Undo};
 use crate::model::deploy::{Analysis, Deploy};
 use crate::model::drain::Drain;
 use crate::model::group::{Group, Standing};
-use crate::model::history::{ChangeKind, RouteChange};
+use crate::model::history::{ChangeKind, Provenance, RouteChange};
 use crate::model::instance::shared_attributes::SharedAttributes;
 use crate::model::instance::{Capacity, Metadata, NotReady, Ttl};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
@@ -354,8 +354,8 @@ pub(crate) struct ChangeKindFields {
     cluster: u64,
     #[prost(uint64, tag = 3)]
     revision: u64,
-    #[prost(uint64, optional, tag = 4)]
-    first_registration_at: Option<u64>,
+    #[prost(message, optional, tag = 4)]
+    provenance: Option<Wire<Provenance>>,
 }
 
 impl Message for ChangeKind {
@@ -368,13 +368,13 @@ impl Field<ChangeKindFields> for ChangeKind {
             Self::Recovered {
                 cluster,
                 revision,
-                first_registration_at,
+                provenance,
             } => {
                 return ChangeKindFields {
                     kind: 7,
                     cluster,
                     revision: revision.0,
-                    first_registration_at: first_registration_at.to_wire(),
+                    provenance: Field::to_wire(&provenance),
                 };
             }
             Self::Created => 1,
@@ -407,7 +407,7 @@ impl Field<ChangeKindFields> for ChangeKind {
             7 => Self::Recovered {
                 cluster: wire.cluster,
                 revision: Revision(wire.revision),
-                first_registration_at: Field::from_wire(wire.first_registration_at)?,
+                provenance: Field::from_wire(wire.provenance)?,
             },
             8 => Self::Teardown,
             9 => Self::Drain,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use prost::bytes::Bytes;
 
 use crate::model::deploy::KnownDeploy;
+use crate::model::history::Provenance;
 use crate::model::instance::{DeclaredStatus, InstanceSpec, LeaseKey, Ttl};
 use crate::model::name::{GroupName, InstanceId, ServiceName};
 use crate::model::policy::RoutePolicy;
@@ -133,8 +134,8 @@ pub struct KnownRoute {
     pub weights: Weights,
     /// The load balancing policy.
     pub policy: RoutePolicy,
-    /// See [`crate::model::view::ServiceView::first_registration_at`].
-    pub first_registration_at: Option<Timestamp>,
+    /// How the route originated.
+    pub provenance: Provenance,
     /// The routing rules.
     pub rules: Rules,
     /// The reported [`Route::bucket_order`], which may not list the same groups as `weights`.

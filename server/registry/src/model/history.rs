@@ -9,6 +9,33 @@ use crate::model::route::Route;
 use crate::model::text::{Author, Reason, RequestId};
 use crate::model::timestamp::Timestamp;
 
+/// How a reported route originated, which determines its precedence when reports conflict.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Provenance {
+    /// Guessed from the group of a process that started at this time.
+    Guessed(Timestamp),
+    /// The initial route of a service that first registered at this time.
+    Initial(Timestamp),
+    /// Deliberately changed after the first registration.
+    Changed,
+}
+
+impl Provenance {
+    /// Returns the provenance of a route that a cluster served, given its
+    /// [`crate::model::view::ServiceView::first_registration_at`].
+    pub fn served(first_registration_at: Option<Timestamp>) -> Self {
+        first_registration_at.map_or(Self::Changed, Self::Initial)
+    }
+
+    /// Returns when the route was chosen automatically, or `None` if it was set deliberately.
+    pub(crate) fn automatic_since(self) -> Option<Timestamp> {
+        match self {
+            Self::Guessed(since) | Self::Initial(since) => Some(since),
+            Self::Changed => None,
+        }
+    }
+}
+
 /// The kind of change that a history entry records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ChangeKind {
@@ -32,8 +59,8 @@ pub enum ChangeKind {
         cluster: u64,
         /// The route's revision in the previous cluster.
         revision: Revision,
-        /// See [`crate::model::view::ServiceView::first_registration_at`].
-        first_registration_at: Option<Timestamp>,
+        /// How the route originated.
+        provenance: Provenance,
     },
     /// A group was torn down.
     Teardown,

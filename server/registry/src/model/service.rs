@@ -245,10 +245,7 @@ impl Service {
         let newest = self.history.back()?;
         match newest.kind {
             ChangeKind::Created => Some(newest.at),
-            ChangeKind::Recovered {
-                first_registration_at,
-                ..
-            } => first_registration_at,
+            ChangeKind::Recovered { provenance, .. } => provenance.automatic_since(),
             _ => None,
         }
     }

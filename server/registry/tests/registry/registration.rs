@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trimtab_registry::command::{Adjustment, Command, KnownRoute};
 use trimtab_registry::event::Event;
-use trimtab_registry::history::ChangeKind;
+use trimtab_registry::history::{ChangeKind, Provenance};
 use trimtab_registry::instance::{DeclaredStatus, Metadata, Status, Ttl};
 use trimtab_registry::limits::{GROUPS_MAX, INSTANCES_MAX, SERVICE_METADATA_BYTES_MAX};
 use trimtab_registry::outcome::Outcome;
@@ -341,7 +341,7 @@ pub(crate) fn known(cluster: u64, revision: u64, pairs: &[(&str, u32)]) -> Known
         received_at: Timestamp::UNIX_EPOCH,
         weights: Weights::new(pairs).unwrap(),
         policy: full_policy(),
-        first_registration_at: None,
+        provenance: Provenance::Changed,
         rules: Default::default(),
         bucket_order: Vec::new(),
         withdrawn: Vec::new(),
@@ -421,7 +421,7 @@ fn newest_report_from_the_same_cluster_wins() {
 #[test]
 fn reported_initial_route_loses_to_any_older_route() {
     let first_registration = |cluster, millis, group| KnownRoute {
-        first_registration_at: Some(Timestamp::from_millis(millis)),
+        provenance: Provenance::Initial(Timestamp::from_millis(millis)),
         ..known(cluster, 20, &[(group, 10_000)])
     };
     let mut world = World::default();

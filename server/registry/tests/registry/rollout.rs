@@ -6,6 +6,7 @@ use trimtab_registry::command::{
     Change, Command, KnownRoute, MoveRollout, NewCanary, Register, ServiceShift, StartRollout,
     UpdateRollout,
 };
+use trimtab_registry::history::Provenance;
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::rejection::RejectionKind;
 use trimtab_registry::revision::Revision;
@@ -393,7 +394,7 @@ fn deploy_is_still_guarded_after_the_registry_loses_its_data() {
         received_at: Timestamp::UNIX_EPOCH,
         weights: Weights::new(shares).unwrap(),
         policy: Default::default(),
-        first_registration_at: None,
+        provenance: Provenance::Changed,
         rules: Default::default(),
         bucket_order: Vec::new(),
         rolled_back: Vec::new(),
