@@ -119,13 +119,20 @@ fn requests() -> Vec<String> {
         "envoy/service/discovery/v3/ads.proto",
         "envoy/service/load_stats/v3/lrs.proto",
     ];
-    let compiled = protox::compile(files, [protos]).expect("valid .proto files");
+
     let mut requests = Vec::new();
-    for file in &compiled.file {
-        for service in &file.service {
-            for method in &service.method {
-                let (package, service) = (file.package(), service.name());
-                requests.push(format!("{package}.{service}/{}", method.name()));
+    for file in files {
+        let source = std::fs::read_to_string(protos.join(file)).expect(file);
+        let (mut package, mut service) = ("", "");
+        for line in source.lines() {
+            let mut words = line.trim_start().split([' ', ';', '(']);
+            match (words.next(), words.next()) {
+                (Some("package"), Some(name)) => package = name,
+                (Some("service"), Some(name)) => service = name,
+                (Some("rpc"), Some(method)) => {
+                    requests.push(format!("{package}.{service}/{method}"))
+                }
+                _ => {}
             }
         }
     }
