@@ -121,7 +121,12 @@ pub struct ServeArgs {
     #[arg(long, env = "TRIMTAB_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// Take a snapshot and compact the log after this many entries [default: 10000]
-    #[arg(long, env = "TRIMTAB_SNAPSHOT_COUNT", value_name = "ENTRIES")]
+    #[arg(
+        long,
+        env = "TRIMTAB_SNAPSHOT_COUNT",
+        value_name = "ENTRIES",
+        hide = true
+    )]
     pub snapshot_count: Option<u64>,
     /// How long to wait for an unresponsive leader before electing a new one, from 500ms to 10s.
     /// Increase it on all replicas if their machines or disks often stall [default: 500ms]

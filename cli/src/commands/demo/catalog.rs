@@ -34,11 +34,11 @@ pub(super) struct HandlerOptions {
     latency: Duration,
 
     /// Handle one request at a time per instance, so that requests queue up
-    #[arg(long)]
+    #[arg(long, hide = true)]
     serial: bool,
 
     /// Inject faults at random instead of spacing them evenly
-    #[arg(long)]
+    #[arg(long, hide = true)]
     random: bool,
 }
 

@@ -29,11 +29,11 @@ pub(super) struct Faults {
     hang: Percent,
 
     /// Percentage of requests that get a client error (NOT_FOUND or 404)
-    #[arg(long, default_value = "0%", value_name = "PERCENT")]
+    #[arg(long, default_value = "0%", value_name = "PERCENT", hide = true)]
     not_found: Percent,
 
     /// Percentage of requests that succeed but omit the title from the gRPC response
-    #[arg(long, default_value = "0%", value_name = "PERCENT")]
+    #[arg(long, default_value = "0%", value_name = "PERCENT", hide = true)]
     no_title: Percent,
 
     /// Multiply the latency by this factor
