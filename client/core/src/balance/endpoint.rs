@@ -200,10 +200,10 @@ impl<C: Connection> Endpoint<C> {
 
         let has_response = request.latency.is_some();
         let duration = now.saturating_duration_since(request.started);
-        let was_canceled_late = outcome == Outcome::Canceled
+        let was_dropped_late = matches!(outcome, Outcome::Canceled | Outcome::Abandoned)
             && !has_response
             && duration >= self.late_cancel_threshold();
-        let outcome_for_ejection = if was_canceled_late {
+        let outcome_for_ejection = if was_dropped_late && outcome == Outcome::Canceled {
             Outcome::Failure
         } else {
             outcome
@@ -220,10 +220,12 @@ impl<C: Connection> Endpoint<C> {
         }
 
         // An end user who picks the key also picks the endpoint, and could drive traffic off it.
-        if !request.is_hashed
-            && let Some(is_error) = is_error(request, outcome_for_ejection)
-        {
-            stats.error_rate.record(now, is_error);
+        if !request.is_hashed {
+            if was_dropped_late {
+                stats.error_rate.record(now, true);
+            } else if let Some(is_error) = is_error(request, outcome) {
+                stats.error_rate.record(now, is_error);
+            }
         }
 
         self.group_load.metrics.record(outcome, duration);

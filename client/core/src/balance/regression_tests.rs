@@ -8,13 +8,15 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use crate::balance::endpoint_stats::ConnectionState::{Connected, Disconnected};
+use crate::balance::pick_endpoint;
 use crate::balance::picker::Picker;
 use crate::balance::picker_state::PickerState;
 use crate::balance::test_support::{
     CONNECTIONS_MAX, FakeConnection, config, endpoint_set, group, pick, picker, rng,
 };
+use crate::outcome::Outcome;
 use crate::policy::Balancing;
-use crate::sticky::StickyKey;
+use crate::sticky::{Affinity, StickyKey};
 use crate::view::GroupState::{Active, Dark, Standby};
 use crate::view::{Group, Instance, InstanceStatus, View};
 
@@ -129,6 +131,34 @@ fn suspect_instances_that_cannot_be_reached_are_replaced_in_the_subset() {
     let before = endpoints.endpoints().count();
     endpoints.apply_view(view, Some(1), now, FakeConnection::connected);
     assert!(endpoints.endpoints().count() >= before + CONNECTIONS_MAX);
+}
+
+/// An application that drops its requests after a timeout leaves a hung endpoint looking idle.
+#[test]
+fn hung_endpoint_is_avoided_even_if_abandoned_requests_cannot_eject_it() {
+    let (mut now, mut rng) = (Instant::now(), rng());
+    let mut endpoints = endpoint_set("", now);
+    endpoints.apply_view(view(1, 10_000), Some(1), now, FakeConnection::connected);
+    let picker = endpoints.picker(now, &mut rng);
+
+    let mut lost = 0;
+    for _ in 0..5_000 {
+        let affinity = Affinity::default();
+        let (endpoint, context) =
+            pick_endpoint::pick(&picker, &mut None, &[], &affinity, now, &mut rng).unwrap();
+        let request = endpoint.record_request_start(None, context);
+
+        let (outcome, milliseconds) = match &*endpoint.id {
+            "v1-0" => (Outcome::Abandoned, 1_000),
+            _ => (Outcome::Success, 10),
+        };
+        lost += u32::from(outcome == Outcome::Abandoned);
+        now += Duration::from_millis(milliseconds);
+        assert!(!endpoint.record_request_end(&request, outcome, now));
+    }
+
+    // Round robin would lose 1,000.
+    assert!(lost < 500, "{lost} requests were lost");
 }
 
 /// Builds a view that gives `weight` to `v1` and the remainder to a new group, `v2`.
