@@ -61,10 +61,14 @@ def new_version(kind="good"):
     return f"{kind}{next(NUMBERS)}"
 
 
-def commit(version, flags="--teardown-after 1s"):
+def annotate(plan):
+    shop(f"annotate rollout cart --overwrite trimtab/rollout='{plan}'")
+
+
+def commit(version, flags="--teardown-after 1s", plan=PLAN):
     """Updates the Pod template and returns the new group's name."""
     before = status()["currentPodHash"]
-    shop(f"annotate rollout cart --overwrite trimtab/rollout='{PLAN} {flags}'")
+    annotate(f"{plan} {flags}")
     shop(
         f"set env deployment/cart VERSION={version} FAILS={'50%' if version.startswith('bad') else '0%'}"
     )

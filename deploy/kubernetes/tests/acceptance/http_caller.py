@@ -39,7 +39,7 @@ def call(number, started_at):
     print(line + "\n", end="", flush=True)
 
 
-with ThreadPoolExecutor(8) as pool:
+with ThreadPoolExecutor(512) as pool:
     for number in itertools.count():
         pool.submit(call, number, time.time())
         time.sleep(1 / int(rate))

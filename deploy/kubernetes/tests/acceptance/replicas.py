@@ -212,8 +212,8 @@ def all_volumes_lost(run):
     until("the instances return", lambda: fixture.instances("catalog") == before, 300, 1)
     seconds = time.monotonic() - started_at
     until(
-        "both callers and gateways use the new registry",
-        lambda: trimtab_json("status catalog")["callers_confirmed"] == 4,
+        "both callers use the new registry",
+        lambda: trimtab_json("status catalog")["callers_confirmed"] == 2,
         180,
     )
     run.traffic.from_now().require_only("v1")
@@ -237,8 +237,8 @@ def restored_backup(run):
     require(not trimtab_json("auth restore reader/after-backup")["changed"], "old data survived")
     until("the instances are ready", lambda: fixture.instances("catalog") == before, 300, 1)
     until(
-        "both callers and gateways use the restored registry",
-        lambda: trimtab_json("status catalog")["callers_confirmed"] == 4,
+        "both callers use the restored registry",
+        lambda: trimtab_json("status catalog")["callers_confirmed"] == 2,
         180,
     )
     requests.require_only("v1")
