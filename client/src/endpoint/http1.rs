@@ -7,7 +7,6 @@ mod socket;
 
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::header::{COOKIE, HOST};
@@ -15,7 +14,6 @@ use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
@@ -26,7 +24,7 @@ use tonic::body::Body;
 
 use crate::endpoint::error::{CloseReason, ConnectError};
 use crate::endpoint::failure::Failure;
-use crate::endpoint::http1::socket::{Socket, SocketState};
+use crate::endpoint::http1::socket::Socket;
 use crate::endpoint::open_connections::{ConnectionGuard, is_at_hard_limit, is_at_soft_limit};
 use crate::tls::ClientStream;
 
@@ -73,7 +71,6 @@ struct IdleConnection {
 
 pub(crate) struct Connection {
     sender: SendRequest<Body>,
-    socket: Arc<SocketState>,
     closed: SocketClosed,
 }
 
@@ -98,10 +95,7 @@ impl Pool {
     pub(crate) fn take_idle(&self) -> Option<Connection> {
         let mut state = self.state.lock();
         while let Some(IdleConnection { connection, since }) = state.idle.pop() {
-            if since.elapsed() < self.idle_timeout
-                && connection.sender.is_ready()
-                && !connection.socket.is_write_closed.load(Ordering::Acquire)
-            {
+            if since.elapsed() < self.idle_timeout && connection.sender.is_ready() {
                 return Some(connection);
             }
         }
@@ -151,19 +145,13 @@ impl Pool {
         guard: ConnectionGuard,
     ) -> Result<Connection, CloseReason> {
         let closed = CancellationToken::new();
-        let state = Arc::new(SocketState::default());
-        let socket = Socket {
-            stream,
-            state: Arc::clone(&state),
-            _guards: (closed.clone().drop_guard(), guard),
-        };
+        let socket = Socket::new(stream, (closed.clone().drop_guard(), guard));
 
         let (sender, connection) = handshake(TokioIo::new(socket)).await?;
         self.state.lock().tasks.spawn(connection.with_upgrades());
 
         Ok(Connection {
             sender,
-            socket: state,
             closed: SocketClosed(closed),
         })
     }
@@ -189,10 +177,6 @@ impl Pool {
             }
         };
         self.state.lock().last_response_at = Some(Instant::now());
-
-        if response.extensions().get::<OnUpgrade>().is_some() {
-            connection.socket.is_upgraded.store(true, Ordering::Release);
-        }
 
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             response.extensions_mut().insert(connection.closed);

@@ -2,13 +2,19 @@
 //!
 //! The differential suite covers request headers and slow uploads, against third-party servers.
 
+use std::convert::Infallible;
 use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use bytes::Bytes;
 use futures_util::future::join_all;
+use futures_util::stream;
 use h2::Reason;
 use http::{Request, Response, StatusCode};
+use http_body::Frame;
+use http_body_util::StreamBody;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
@@ -117,6 +123,36 @@ async fn crash_during_an_upload_counts_against_the_instance() {
 
     assert_eq!(upload(&http, LARGE).await, None);
     assert_eq!(errors_among(&registry, 1).await, 1);
+}
+
+#[tokio::test]
+async fn response_that_is_cut_off_during_an_upload_is_an_error() {
+    // Closing with unread data resets the connection, and this response has no length.
+    let instance = listen(|_, stream| async move {
+        drop(respond_early(stream, "HTTP/1.1 200 OK\r\n\r\npartial").await);
+    });
+    let (_registry, client) = client_for(&[&instance.await]).await;
+    let http = client.http().build_reqwest().unwrap();
+
+    let response = http.post(URL).body(vec![0_u8; LARGE]).send().await.unwrap();
+    response.bytes().await.unwrap_err();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_upload_is_dropped_even_if_the_response_is_never_read() {
+    let app = Router::new().fallback((StatusCode::UNAUTHORIZED, "no".repeat(15_000)));
+    let instance = listen(move |_, stream| serve_app(stream, app.clone())).await;
+    let (_registry, client) = client_for(&[&instance]).await;
+    let http = client.http().build_service().unwrap();
+
+    let upload = Arc::new(Bytes::from(vec![0_u8; 64 << 10]));
+    let weak_upload = Arc::downgrade(&upload);
+    let endless = stream::repeat_with(move || Ok::<_, Infallible>(Frame::data((*upload).clone())));
+    let request = Request::post(URL).body(StreamBody::new(endless)).unwrap();
+
+    let response = http.oneshot(request).await.unwrap();
+    assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
+    until("the upload is dropped", || weak_upload.strong_count() == 0).await;
 }
 
 #[tokio::test]
