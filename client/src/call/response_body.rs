@@ -48,8 +48,8 @@ pub struct ResponseBody {
 
 /// The time that the application has spent not reading a response body.
 struct Pauses {
-    /// Excludes the current pause.
     total: Duration,
+    longest: Duration,
     paused_since: Option<Instant>,
 }
 
@@ -87,6 +87,7 @@ impl ResponseBody {
     pub(crate) fn track_pauses(&mut self) {
         self.pauses = Some(Pauses {
             total: Duration::ZERO,
+            longest: Duration::ZERO,
             paused_since: Some(Instant::now()),
         });
     }
@@ -96,21 +97,23 @@ impl ResponseBody {
         let polled = Pin::new(&mut self.inner).poll_frame(cx);
         if let Some(pauses) = &mut self.pauses {
             let now = Instant::now();
-            pauses.total += now.saturating_duration_since(pauses.paused_since.unwrap_or(now));
+            let pause = now.saturating_duration_since(pauses.paused_since.unwrap_or(now));
+            pauses.total += pause;
+            pauses.longest = pauses.longest.max(pause);
             pauses.paused_since = polled.is_ready().then_some(now);
         }
         polled
     }
 
-    /// Returns `true` if pauses used up half of the timeout, or the server may have given up.
+    /// Returns `true` if pauses used up half of the timeout, or one was long enough for the server
+    /// to give up.
     fn was_read_slowly(&self) -> bool {
-        let limit = match self.deadline {
-            Some(deadline) => SERVER_WRITE_TIMEOUT_MIN.min(deadline.timeout / 2),
-            None => SERVER_WRITE_TIMEOUT_MIN,
+        let Some(pauses) = &self.pauses else {
+            return false;
         };
-        self.pauses
-            .as_ref()
-            .is_some_and(|pauses| pauses.total >= limit)
+        let half_timeout = self.deadline.map(|deadline| deadline.timeout / 2);
+        pauses.longest >= SERVER_WRITE_TIMEOUT_MIN
+            || half_timeout.is_some_and(|limit| pauses.total >= limit)
     }
 
     /// Sets the outcome determined by the headers. The request stays in flight if a body follows.
