@@ -87,6 +87,9 @@ fn describe_alert(alert: &AlertDescription) -> String {
         AlertDescription::CertificateRevoked => {
             format!("the server rejected {CERTIFICATE_FILE} because its identity was revoked")
         }
+        AlertDescription::CertificateRequired => {
+            "the server requires a client certificate, but none was sent".to_owned()
+        }
         alert => format!("the server rejected {CERTIFICATE_FILE}: {alert:?}"),
     }
 }

@@ -307,7 +307,7 @@ impl Escalation {
             self.stop.cancel();
         }
         if signals.next().await.is_some() {
-            tracing::warn!("received a second signal; skipping the drain");
+            tracing::warn!("second signal; skipping any drain. A third closes open connections");
             self.skip_drain.cancel();
         }
         if signals.next().await.is_some() {
