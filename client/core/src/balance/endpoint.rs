@@ -155,11 +155,7 @@ impl<C: Connection> Endpoint<C> {
         self.group_load
             .record_response_start(&self.id, request, now);
         let latency = now.saturating_duration_since(request.started);
-        if request.status.outcome() == requests::Outcome::Success {
-            self.stats().latency().record(now, latency);
-        } else {
-            self.stats().latency().record_failure(now, latency);
-        }
+        self.stats().latency().record(now, latency);
     }
 
     /// Offers a response to the sampler that collects response features during a rollout.

@@ -34,6 +34,10 @@ const CLOSE_CALL_REQUESTS: f64 = 3.0;
 /// How far an endpoint's error rate may exceed its peer's before its share is capped.
 const ERROR_TOLERANCE: f64 = 0.05;
 
+/// How far an endpoint's error rate must exceed its peer's for its lower latency to be ignored.
+/// Below this, latency is what keeps the peer from being overloaded.
+const MOSTLY_ERRORS: f64 = 0.6;
+
 /// How steeply errors count against an endpoint. An error rate 10 points above its peer's doubles
 /// its cost, and 50 points multiplies it by 64.
 ///
@@ -284,6 +288,10 @@ fn less_loaded<'a, T>(
 
     let latency = |endpoint: &GroupEndpoint<T>| endpoint.stats.expected_latency(now);
     let latency_ratio = match (latency(first), latency(second)) {
+        // If `first` mostly returns errors, they may be the only reason that it's faster.
+        (Some(first), Some(second)) if excess_errors < -MOSTLY_ERRORS => {
+            (second.as_secs_f64() / first.as_secs_f64()).min(1.0)
+        }
         (Some(first), Some(second)) => second.as_secs_f64() / first.as_secs_f64(),
         _ => 1.0,
     };

@@ -10,13 +10,16 @@ use crate::balance::latency::decay;
 /// requests rather than after several seconds.
 const WEIGHT_MIN: f64 = 0.01;
 
+/// How many errors the better of two endpoints is assumed to have avoided by chance.
+const CHANCE_ERRORS: f64 = 3.0;
+
 /// Lower rates are rounded down to zero.
 const RATE_MIN: f64 = 0.001;
 
 /// A moving average of the fraction of an endpoint's requests that ended in an error.
 #[derive(Debug, Default)]
 pub(crate) struct ErrorRate {
-    /// Lets picks skip the lock for a healthy endpoint.
+    /// Lets picks skip the locks when both endpoints are healthy.
     has_errors: AtomicBool,
     average: Mutex<Average>,
 }
@@ -24,6 +27,8 @@ pub(crate) struct ErrorRate {
 #[derive(Debug, Default, Clone, Copy)]
 struct Average {
     rate: f64,
+    /// How many recent requests the rate is based on.
+    samples: f64,
     updated_at: Option<Instant>,
 }
 
@@ -35,11 +40,13 @@ impl ErrorRate {
         let mut average = self.lock();
         let previous = average.updated_at.unwrap_or(now);
         average.updated_at = Some(previous.max(now));
+        let retained = decay(previous, now);
+        average.samples = average.samples * retained + 1.0;
         if !is_error && average.rate == 0.0 {
             return;
         }
 
-        let weight = (1.0 - decay(previous, now)).max(WEIGHT_MIN);
+        let weight = (1.0 - retained).max(1.0 / average.samples).max(WEIGHT_MIN);
         let rate = average.rate + (f64::from(is_error) - average.rate) * weight;
         let has_errors = rate >= RATE_MIN;
         average.rate = if has_errors { rate } else { 0.0 };
@@ -51,19 +58,17 @@ impl ErrorRate {
     /// The difference decays with the time since the worse endpoint's last request, so that one
     /// that's being avoided is eventually tried again.
     pub(crate) fn excess_over(&self, other: &Self, now: Instant) -> f64 {
-        let (this, other) = (self.get(), other.get());
-        if this.rate >= other.rate {
-            this.excess_over(other.rate, now)
-        } else {
-            -other.excess_over(this.rate, now)
+        if !self.has_errors.load(Ordering::Relaxed) && !other.has_errors.load(Ordering::Relaxed) {
+            return 0.0;
         }
-    }
 
-    fn get(&self) -> Average {
-        if self.has_errors.load(Ordering::Relaxed) {
-            *self.lock()
+        // Hold one lock at a time, since both may be the same endpoint's.
+        let this = *self.lock();
+        let other = *other.lock();
+        if this.rate >= other.rate {
+            this.excess_over(other, now)
         } else {
-            Average::default()
+            -other.excess_over(this, now)
         }
     }
 
@@ -75,11 +80,17 @@ impl ErrorRate {
 // === impl Average ===
 
 impl Average {
-    fn excess_over(self, lower: f64, now: Instant) -> f64 {
-        // When both endpoints return some errors, their rates also differ by chance. The margin for
-        // that vanishes if one has no errors, or the other has nothing else.
-        let margin = lower * (1.0 - self.rate);
-        let excess = (self.rate - lower - margin).max(0.0);
+    fn excess_over(self, lower: Self, now: Instant) -> f64 {
+        // An endpoint that has yet to respond may just be slow.
+        if lower.samples == 0.0 {
+            return 0.0;
+        }
+
+        // Rates also differ by chance, especially if both endpoints return some errors or the lower
+        // rate is based on few requests. The margin for that vanishes as the gap nears 100%.
+        let gap = self.rate - lower.rate;
+        let margin = lower.rate * (1.0 - self.rate) + CHANCE_ERRORS / lower.samples * (1.0 - gap);
+        let excess = (gap - margin).max(0.0);
         self.updated_at
             .map_or(0.0, |updated_at| excess * decay(updated_at, now))
     }

@@ -35,7 +35,7 @@ const COLUMNS: [Algorithm; 5] = [
 ];
 
 /// The published seeds. Tune the balancer on others.
-const SEEDS: Range<u64> = 1_000..1_002;
+const SEEDS: Range<u64> = 2_000..2_002;
 
 /// How much higher the default policy's p99 may be than the better baseline's.
 const P99_FACTOR_MAX: f64 = 1.2;
@@ -121,4 +121,34 @@ fn instance_that_rejects_everything_gets_little_traffic() {
         let summary = run(&fleet, default, SEEDS);
         assert!(summary.lost_percent < 3.0, "{outcome:?}: {summary}");
     }
+}
+
+#[test]
+fn instance_regains_its_share_when_most_responses_are_404s() {
+    let default = Algorithm::Trimtab(Balancing::LeastLoaded);
+    let share = run(&fleets::cold_with_404s(), default, SEEDS).late_share_percent;
+    assert!(share > 17.5, "one of five instances got {share}%");
+}
+
+/// This fleet's p99 is noisy, so it needs more seeds than the table.
+#[test]
+fn chance_differences_in_error_rates_do_not_hide_a_slow_instance() {
+    let default = Algorithm::Trimtab(Balancing::LeastLoaded);
+    let seeds = || SEEDS.start..SEEDS.start + 6;
+    let mut fleet = fleets::slow_with_404s();
+    let with_404s = run(&fleet, default, seeds());
+    let peak_ewma = run(&fleet, Algorithm::PeakEwma, seeds());
+    fleet.not_found = 0.0;
+    let without = run(&fleet, default, seeds());
+
+    let results = format!("{with_404s}; without 404s: {without}; PeakEwma: {peak_ewma}");
+    println!("{results}");
+    assert!(
+        with_404s.lost_percent <= peak_ewma.lost_percent,
+        "{results}"
+    );
+    assert!(
+        with_404s.p99 <= without.p99.mul_f64(P99_FACTOR_MAX),
+        "{results}"
+    );
 }

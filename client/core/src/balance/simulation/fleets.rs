@@ -19,6 +19,8 @@ pub(super) struct Fleet {
     pub(super) stream: f64,
     /// Fraction of requests that every server rejects as client errors.
     pub(super) invalid: f64,
+    /// Fraction of requests whose correct response is a 404, after the usual amount of work.
+    pub(super) not_found: f64,
     /// Fraction of requests that come from one user, whom every server rejects.
     pub(super) abusive: f64,
     /// Fraction of the other requests that have a sticky key.
@@ -78,6 +80,7 @@ impl Fleet {
             variability: 0.5,
             stream: 0.0,
             invalid: 0.0,
+            not_found: 0.0,
             abusive: 0.0,
             keyed: 1.0,
         }
@@ -122,6 +125,7 @@ fn uneven() -> Vec<Fleet> {
             ..Fleet::new("One slow, 30% invalid requests", 0.7, &one_slow)
         },
         Fleet::new("One cold", 0.5, &[(1, 4, Cold), (4, 4, Healthy)]),
+        cold_with_404s(),
         Fleet::new("Unequal", 0.6, &unequal),
         Fleet {
             variability: 0.0,
@@ -181,5 +185,23 @@ pub(super) fn abusive_key() -> Fleet {
         abusive: 0.5,
         keyed: 0.5,
         ..Fleet::new("Two at 80%, one abusive key", 1.6, &[(2, 8, Healthy)])
+    }
+}
+
+/// Returns a fleet that has few successes from which to learn that an instance has warmed up.
+pub(super) fn cold_with_404s() -> Fleet {
+    Fleet {
+        not_found: 0.99,
+        ..Fleet::new("One cold, 99% 404s", 0.5, &[(1, 4, Cold), (4, 4, Healthy)])
+    }
+}
+
+/// Returns a fleet whose callers each see so few responses that error rates differ by chance.
+pub(super) fn slow_with_404s() -> Fleet {
+    let servers = [(1, 4, Slow(10.0)), (2, 4, Healthy)];
+    Fleet {
+        callers: 20,
+        not_found: 0.3,
+        ..Fleet::new("One slow, 30% 404s, 20 callers", 0.57, &servers)
     }
 }

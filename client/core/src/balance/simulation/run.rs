@@ -24,10 +24,12 @@ const ABUSIVE_KEY: u32 = 0;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Summary {
-    /// Percentage of requests that didn't succeed, excluding the abusive user's.
+    /// Percentage of requests that weren't served, excluding the abusive user's.
     pub(super) lost_percent: f64,
-    /// 99th percentile latency of successful requests.
+    /// 99th percentile latency of the requests that were served.
     pub(super) p99: Duration,
+    /// Percentage of requests that went to the first instance, in the second half of each run.
+    pub(super) late_share_percent: f64,
 }
 
 /// A request's random properties, which don't depend on the balancer.
@@ -36,7 +38,7 @@ struct Request {
     key: Option<u32>,
     work: f64,
     is_invalid: bool,
-    /// A number from 0 to 1. Servers that reject some requests reject the lowest.
+    /// A number from 0 to 1. Requests with the lowest numbers are rejected or not found.
     luck: f64,
 }
 
@@ -50,21 +52,24 @@ struct Pending {
 
 /// Runs the simulation once for each seed, and pools the results.
 pub(super) fn run(fleet: &Fleet, algorithm: Algorithm, seeds: Range<u64>) -> Summary {
-    let results: Vec<_> = seeds
-        .flat_map(|seed| run_seed(fleet, algorithm, seed))
-        .collect();
-    let mut latencies: Vec<Duration> = results.iter().flatten().copied().collect();
+    let runs: Vec<_> = seeds.map(|seed| run_seed(fleet, algorithm, seed)).collect();
+    let results = runs.concat();
+    let mut latencies: Vec<Duration> = results.iter().filter_map(|result| result.1).collect();
+
+    let late = runs.iter().flat_map(|run| &run[run.len() / 2..]);
+    let late_to_first = late.clone().filter(|(instance, _)| *instance == 0).count();
 
     let lost = results.len() - latencies.len();
     let rank = latencies.len() * 99 / 100;
     Summary {
         lost_percent: 100.0 * lost as f64 / results.len() as f64,
         p99: *latencies.select_nth_unstable(rank).1,
+        late_share_percent: 100.0 * late_to_first as f64 / late.count() as f64,
     }
 }
 
-/// Returns each legitimate request's latency, or `None` if it was lost.
-fn run_seed(fleet: &Fleet, algorithm: Algorithm, seed: u64) -> Vec<Option<Duration>> {
+/// Returns each legitimate request's instance, and its latency unless it was lost.
+fn run_seed(fleet: &Fleet, algorithm: Algorithm, seed: u64) -> Vec<(usize, Option<Duration>)> {
     let mut traffic = SmallRng::seed_from_u64(seed);
     let mut rng = SmallRng::from_rng(&mut traffic);
     let started = Instant::now();
@@ -97,9 +102,16 @@ fn run_seed(fleet: &Fleet, algorithm: Algorithm, seed: u64) -> Vec<Option<Durati
             response => response,
         };
 
+        let is_served = outcome == Outcome::Success;
+        let outcome = if is_served && request.luck < fleet.not_found {
+            Outcome::ClientError
+        } else {
+            outcome
+        };
+
         let latency = Duration::from_secs_f64(latency);
         if request.key != Some(ABUSIVE_KEY) {
-            results.push((outcome == Outcome::Success).then_some(latency));
+            results.push((attempt.instance, is_served.then_some(latency)));
         }
         let response = Pending {
             caller: request.caller,
