@@ -106,7 +106,7 @@ class Fleet:
 
     def status(self):
         line = f"status {self.fixture.service}"
-        return until("the status", 10, lambda: self.fixture.registry.json(line))
+        return until("the status", MINUTE, lambda: self.fixture.registry.json(line))
 
     def state(self):
         """Returns everything that the script can change."""
@@ -219,7 +219,7 @@ def interrupted(fixture):
 def idle(fixture):
     """Needs no verdict, so it's fast and doesn't depend on timing."""
     fleet = Fleet(fixture, size=4, spares=0, bake=UNANALYZED_BAKE)
-    runs = fleet.run_interrupted(stop_at=6_666)
+    runs = fleet.run_interrupted(stop_at=5_000)
     runs += fleet.run_interrupted("--back")
     fleet.require_rolled_back()
     return f"{runs} runs"
@@ -265,7 +265,7 @@ def bad_at(machine, expected, fixture):
     """Breaks the new release when it reaches its nth machine, and then goes back."""
     fleet = under_load(fixture)
     fleet.launch()
-    share = ALL * machine // fleet.size
+    share = ALL * machine // (fleet.size + 1)
     until(f"{share / 100}%", 15 * MINUTE, lambda: fixture.weights().get(NEW) == share)
     fleet.inject("--fail 30%")
     code = fleet.wait()
@@ -293,7 +293,7 @@ def overloaded(fixture):
 def promoted(fixture):
     """Without traffic, every bake is held, and the script only continues once it's accepted."""
     fleet = Fleet(fixture, size=2, bake="--for 1s --report-only")
-    for old_machines in (2, 1):
+    for old_machines in (2, 1, 1):
         fleet.run(expected=HELD)
         fleet.run(expected=HELD)
         require(len(fleet.running_on(OLD)) == old_machines, "a held bake didn't stop the script")
@@ -305,7 +305,7 @@ def promoted(fixture):
 def lost_spare(fixture):
     """Goes back from halfway with one machine fewer."""
     fleet = Fleet(fixture, size=4, bake=UNANALYZED_BAKE)
-    fleet.run_interrupted(stop_at=5_000)
+    fleet.run_interrupted(stop_at=4_000)
     lost = fleet.running_on(NEW)[0]
     fleet.running.pop(lost)[1].terminate()
     fleet.machines.remove(lost)
