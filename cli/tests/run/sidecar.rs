@@ -4,6 +4,7 @@ use rustix::process::Signal;
 use tokio::net::{TcpListener, TcpStream};
 use trimtab_admin::change::{ChangeOptions, Teardown, TeardownTarget};
 use trimtab_proto::v1::InstanceStatus;
+use trimtab_tests::address::{PORT, unused_address};
 use trimtab_tests::eventually::eventually;
 
 use crate::fixture::{Fixture, SERVICE};
@@ -19,6 +20,16 @@ fn register(fixture: &Fixture, flags: &[&str]) -> Supervisor {
         .args(["--endpoints", &fixture.cluster.endpoints()])
         .args(flags);
     Supervisor::start(command)
+}
+
+/// Returns a fixture whose address has a port that no other test uses. Once a server has exited,
+/// the sidecar counts the connections to its port on every IP address.
+async fn fixture_on_own_port(offset: u16) -> Fixture {
+    let mut fixture = Fixture::new().await;
+    let mut address = unused_address();
+    address.set_port(PORT + offset);
+    fixture.address = address.to_string();
+    fixture
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -47,7 +58,7 @@ async fn missing_server_is_never_registered_and_exits_with_code_124() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_waits_for_open_connections_until_the_server_exits() {
-    let fixture = Fixture::new().await;
+    let fixture = fixture_on_own_port(101).await;
     let server = TcpListener::bind(&fixture.address).await.unwrap();
     let request = TcpStream::connect(&fixture.address).await.unwrap();
     let mut sidecar = register(&fixture, &["--check=none"]);
@@ -65,7 +76,7 @@ async fn drain_waits_for_open_connections_until_the_server_exits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn teardown_deregisters_and_exits_with_code_0() {
-    let fixture = Fixture::new().await;
+    let fixture = fixture_on_own_port(102).await;
     fixture.cluster.register(1, SERVICE, "v0", "old").await;
     let mut sidecar = register(&fixture, &["--check=none"]);
     let instances = async || fixture.instances().await.len();
