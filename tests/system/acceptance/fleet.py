@@ -266,7 +266,12 @@ def bad_at(machine, expected, fixture):
     fleet = under_load(fixture)
     fleet.launch()
     share = ALL * machine // (fleet.size + 1)
-    until(f"{share / 100}%", 15 * MINUTE, lambda: fixture.weights().get(NEW) == share)
+
+    def has_share():
+        require(not fleet.has_exited(), "the script exited while the release was healthy")
+        return fixture.weights().get(NEW) == share
+
+    until(f"{share / 100}%", 15 * MINUTE, has_share)
     fleet.inject("--fail 30%")
     code = fleet.wait()
     require(code == expected, f"the script exited with {code}, not {expected}")
