@@ -24,6 +24,8 @@ TOOLS = ROOT / "target/tools"
 REPLICAS = {f"registry-{number}": f"10.0.0.{number}" for number in (1, 2, 3)}
 HOST = "10.0.0.7"
 
+UNAVAILABLE = 3
+
 # Replaces the 15-minute default plan.
 SHORT_PLAN = "--steps 25%,50% --step-time 30s --bake 2m"
 
@@ -178,8 +180,11 @@ class Machine:
         return json.loads(self.run(f"trimtab {line} --output json")[1] or "null")
 
     def instances(self, service="catalog"):
-        """Returns the group and status of each instance."""
-        view = self.json(f"resolve {service}") or {"instances": []}
+        """Returns the group and status of each instance, or None if the registry didn't respond."""
+        code, output = self.run(f"trimtab resolve {service} --output json")
+        if code == UNAVAILABLE:
+            return None
+        view = json.loads(output) if output else {"instances": []}
         return sorted((instance["group"], instance["status"]) for instance in view["instances"])
 
     def expect(self, *groups, service="catalog"):

@@ -92,7 +92,7 @@ def sidecars(machine):
     machine.expect("v41")
 
     os.rename("/var/www/html/health", "/var/www/html/hidden")
-    until("the check to fail", 30, lambda: ("v41", "ready") not in machine.instances())
+    until("the check to fail", 30, lambda: machine.instances() in ([], [("v41", "starting")]))
     os.rename("/var/www/html/hidden", "/var/www/html/health")
     machine.expect("v41")
 
