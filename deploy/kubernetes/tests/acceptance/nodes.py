@@ -48,17 +48,22 @@ def node_loss(run):
         lambda: sum(map(fixture.is_ready, running(gateway.PODS))) == 1,
         interval=1,
     )
-    # Let kube-proxy remove the endpoint, and requests that are already stuck time out.
+    # Let kube-proxy remove the endpoint.
     traffic.from_now().await_requests(5 * gateway.RATE)
-    traffic.from_now().require_only(run.stable, 100)
+    later = traffic.from_now()
+    later.await_requests(300)
 
     numbers = []
     for name, sent in requests.requests().items():
         during = [each for each in sent if each["started_at"] < lost_at + seconds]
-        failed = [each for each in during if each["error"]]
-        require(len(failed) < 0.75 * len(during), f"{name} failed {len(failed)} of {len(during)}")
-        numbers.append(f"{name} {len(failed)} of {len(during)}")
+        after = [each for each in sent if each["started_at"] >= later.started_at]
+        # A few connections still fail afterward, if their source port matches a conntrack entry
+        # that points to the lost Pod.
+        for period, share_max, when in [(during, 0.75, "until then"), (after, 0.15, "afterward")]:
+            failed = sum(bool(each["error"]) for each in period)
+            numbers.append(f"{name} failed {failed} of {len(period)} {when}")
+            require(failed < share_max * len(period), numbers[-1])
     return (
         f"the Pods stayed on separate nodes through {RESTARTS} restarts; Kubernetes noticed the "
-        f"lost node after {seconds:.0f} s; requests that failed until then: {', '.join(numbers)}"
+        f"lost node after {seconds:.0f} s; {', '.join(numbers)}"
     )
