@@ -49,6 +49,18 @@ async fn readiness_follows_the_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn port_proxy_does_not_keep_a_dead_server_ready() {
+    let fixture = Fixture::new().await;
+    let proxy = TcpListener::bind(&fixture.address).await.unwrap();
+    let _sidecar = register(&fixture, &[]);
+    fixture.wait_for_status(InstanceStatus::Ready).await;
+
+    // With no server behind it, a port proxy closes each connection that it accepts.
+    tokio::spawn(async move { while proxy.accept().await.is_ok() {} });
+    fixture.wait_for_status(InstanceStatus::Starting).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn missing_server_is_never_registered_and_exits_with_code_124() {
     let fixture = Fixture::new().await;
     let mut sidecar = register(&fixture, &["--start-timeout=1s"]);

@@ -126,7 +126,8 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
     let mut port = Port::Closed;
     if let Some(check) = plan.checks.first_mut() {
         port = Port::probe(&plan.address.to_string(), plan.check_timeout).await;
-        if port == Port::Proxied {
+        // A proxy can only be detected while its server is down, and a sidecar's is usually up.
+        if port == Port::Proxied || plan.program.is_none() {
             check.expect_proxy();
         }
     }
