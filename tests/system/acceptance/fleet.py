@@ -234,10 +234,20 @@ def never_starts(fixture):
 
 
 def wrong_machines(fixture):
-    """A misspelled machine looks like a spare, so the script must refuse to run."""
+    """The script must refuse to run whenever it would stop an instance that's still needed."""
     fleet = Fleet(fixture, size=3)
-    before = fleet.state()
-    fleet.machines[0] = "127.0.0.99"
+    before, machines = fleet.state(), fleet.machines
+
+    # A misspelled machine looks like a spare.
+    fleet.machines = ["127.0.0.99", *machines[1:]]
+    fleet.run(expected=1)
+
+    # So does a serving machine, if there's no spare but --spares is left at 1.
+    fleet.machines = machines[:3]
+    fleet.run(expected=1)
+
+    fleet.machines = machines
+    fixture.cli(f"rules {fixture.service} --header x-tenant=acme --to {OLD}")
     fleet.run(expected=1)
     require(fleet.state() == before, "the script changed the fleet")
 
