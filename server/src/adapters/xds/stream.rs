@@ -484,7 +484,8 @@ impl Stream {
             .edge_services()
             .filter_map(|service| self.services.get(service))
             .any(|state| state.snapshot.is_some() && state.sendable.is_none());
-        is_waiting.then(|| requested_at + CLUSTER_ACK_TIMEOUT)
+        // A reconnected client doesn't receive any clusters to accept until the warmup ends.
+        is_waiting.then(|| requested_at.max(self.warmup_until) + CLUSTER_ACK_TIMEOUT)
     }
 
     fn respond(&mut self, kind: Type, now: Duration) -> Option<DiscoveryResponse> {

@@ -335,6 +335,10 @@ fn reconnected_client_keeps_its_view_during_warmup() {
         caller.settle(START);
         assert_eq!(weights(&caller), [("catalog/v1", 10_000)]);
         assert_eq!(caller.stream.next_deadline(START), Some(warmup_until));
+        while caller.respond(warmup_until) {}
+        while caller.receive() {
+            assert!(!caller.route.is_empty(), "{client_kind:?}");
+        }
         caller.settle(warmup_until);
         assert_eq!(
             weights(&caller),
