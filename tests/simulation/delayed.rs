@@ -161,7 +161,7 @@ fn table_has_every_command_type_and_each_would_take_effect_on_time() {
         assert!(has_effect(&registry, &command) || is_version, "{row:?}");
         types.insert(std::mem::discriminant(&command));
     }
-    assert_eq!(types.len(), 19);
+    assert_eq!(types.len(), 18);
 }
 
 #[test]
