@@ -152,7 +152,7 @@ fn teardown_removes_every_replaced_release_after_the_switch() {
     releases.expect(0, "switch catalog v3");
     for groups in [json!(["v1", "v2"]), json!([])] {
         assert_eq!(
-            releases.json("teardown catalog --replaced-by v3")["groups"],
+            releases.json("teardown catalog --replaced-by v3 --wait")["groups"],
             groups
         );
     }
