@@ -129,7 +129,7 @@ impl Supervisor {
             may_be_registered: false,
             stop_reason: None,
             rejection: None,
-            effects: VecDeque::from_iter(start),
+            effects: start.into_iter().collect(),
         }
     }
 
