@@ -21,7 +21,7 @@ use hyper_util::service::TowerToHyperService;
 use reqwest_middleware::ClientWithMiddleware;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::{self, sleep, timeout};
 use tonic::body::Body;
 use tower::ServiceExt;
 use trimtab_client::Client;
@@ -196,6 +196,31 @@ async fn truncated_response_counts_against_the_instance_unless_an_end_user_read_
         response.bytes().await.unwrap_err();
         assert_eq!(errors_among(&registry, 1).await, errors);
     }
+}
+
+#[tokio::test]
+async fn crash_counts_against_the_instance_if_an_end_user_only_paused_briefly() {
+    let instance = listen(|_, stream| async move {
+        let head = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
+        let mut stream = respond_early(stream, head).await;
+        let _closed = stream.write_all(&b"1\r\nx\r\n".repeat(100)).await;
+        let _closed = stream.shutdown().await;
+        let _closed = copy(&mut stream, &mut sink()).await;
+    });
+    let (registry, client) = client_for(&[&instance.await]).await;
+    let http = client.http().build_reqwest().unwrap();
+
+    // The pauses add up to two seconds, but none is long enough for a server to time out.
+    let mut response = http.get(URL).send().await.unwrap();
+    for _ in 0..100 {
+        assert_eq!(response.chunk().await.unwrap().unwrap(), "x");
+        time::pause();
+        time::advance(Duration::from_millis(20)).await;
+        time::resume();
+    }
+
+    response.chunk().await.unwrap_err();
+    assert_eq!(errors_among(&registry, 1).await, 1);
 }
 
 /// Cancels a request long after it was sent, and returns the instance's consecutive failures.

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use axum::Router;
+use http::StatusCode;
 use tokio::io::{AsyncReadExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -114,6 +116,25 @@ async fn only_the_registered_identity_receives_traffic() {
     )
     .await;
     assert_eq!(stolen.requests(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn early_response_to_an_upload_is_delivered() {
+    let cluster = Cluster::start_secure(1).await;
+    let instance = client(&cluster, "service/catalog").instance("catalog");
+    let instance = instance.group("v1").tls(true).shutdown_on(pending());
+    let instance = instance.bind(unused_address()).await.unwrap();
+    let app = Router::new().fallback(StatusCode::UNAUTHORIZED);
+    tokio::spawn(instance.serve(|incoming, _| axum::serve(incoming, app)));
+
+    let cart = client(&cluster, "service/cart");
+    let catalog = cart.service("catalog").wait_for_ready(true);
+    let http = cart.http().service(catalog).build_reqwest().unwrap();
+    for _ in 0..30 {
+        let upload = http.post("http://catalog.trimtab/").body(vec![0; 16 << 20]);
+        let response = timeout(WAIT_TIMEOUT, upload.send()).await.unwrap();
+        assert_eq!(response.unwrap().status(), StatusCode::UNAUTHORIZED);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
