@@ -1,4 +1,4 @@
-//! Overrides for Envoy's default HTTP settings, all of which are listed in `docs/guides/envoy.md`.
+//! Overrides for Envoy's default HTTP settings, as listed in `docs/reference/integrations.md`.
 //!
 //! The goal is transparency: any request that works against an instance directly should also work
 //! through Envoy.
