@@ -20,6 +20,10 @@ use crate::output::{Color, Format};
 /// How long a change waits for acks if `--timeout` is not set.
 pub(crate) const WAIT_DEFAULT: Duration = Duration::from_secs(30);
 
+/// Help for `--expect-revision` in commands that can change several services.
+pub(crate) const EXPECT_REVISIONS_HELP: &str = "Reject the change unless the route is still at \
+    this revision. For several services, repeat the flag as SERVICE=REVISION";
+
 /// Placeholder value for a bare `--tls` with no directory. Only `trimtab demo` accepts a bare
 /// `--tls`, which tells it to generate its own certificates.
 const NO_DIRECTORY: &str = "DIR";
@@ -78,8 +82,8 @@ pub(crate) struct GlobalArgs {
     )]
     pub(crate) color: Color,
 
-    /// Overall timeout, such as 10s, including any wait for callers [default: 5s, 30s for changes,
-    /// 130s with Eureka callers]
+    /// Overall timeout [default: 5s for reads, 30s for changes, 130s for changes that wait for
+    /// Eureka callers]
     #[arg(
         long,
         global = true,
@@ -189,8 +193,7 @@ pub(crate) struct ChangeArgs {
     #[command(flatten)]
     record: RecordArgs,
 
-    /// Reject the change unless the route is still at this revision. When changing several
-    /// services, repeat the flag as SERVICE=REVISION
+    /// Reject the change unless the route is still at this revision
     #[arg(long, value_name = "REVISION")]
     expect_revision: Vec<ExpectedRevision>,
 
@@ -208,8 +211,7 @@ pub(crate) struct ChangeArgs {
 /// Flags that control whether a command waits for acks.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct WaitingArgs {
-    /// Wait until every caller is using the change, including callers that need to reconnect first.
-    /// This is the default
+    /// Wait until every caller is using the change. This is the default
     #[arg(long, overrides_with = "no_wait")]
     wait: bool,
 

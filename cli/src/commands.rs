@@ -1,6 +1,6 @@
 //! The `trimtab` subcommands.
 //!
-//! Each module typically exports a clap argument struct, an `EXAMPLES` string that is appended to
+//! Each module typically exports a clap argument struct, an `EXAMPLES` string that introduces
 //! its `--help`, and a `run` function. Doc comments on arguments become help text, from which
 //! `docs/reference/commands.md` is generated.
 

@@ -1,55 +1,136 @@
-//! Groups commands by task in `trimtab --help`, since clap only supports headings for flags.
+//! Lays out `--help`, and adapts the global options' help to individual commands.
 
-use clap::Command;
+use clap::error::ErrorKind;
+use clap::{Arg, ArgMatches, Args, Command};
 
-/// The most common commands, which are listed with their descriptions.
-const PRIMARY_COMMANDS: &[&str] = &[
-    "demo", "run", "xds", "check", "status", "console", "rollout", "rollback", "teardown",
+use crate::args::GlobalArgs;
+
+/// The headings in `trimtab --help` and their commands. clap only supports headings for flags.
+const COMMAND_GROUPS: &[(&str, &[&str])] = &[
+    ("Get started", &["demo", "serve", "run", "check"]),
+    (
+        "Deploy",
+        &[
+            "rollout", "wait", "canary", "bake", "switch", "rollback", "teardown",
+        ],
+    ),
+    (
+        "Inspect",
+        &[
+            "status", "console", "services", "history", "resolve", "watch",
+        ],
+    ),
+    ("Manage traffic", &["shift", "rules", "policy", "instance"]),
+    ("Connect services", &["register", "xds", "source", "link"]),
+    (
+        "Operate the registry",
+        &["cluster", "cert", "auth", "snapshot", "reroute", "forget"],
+    ),
+    ("Other", &["exit-codes", "completions"]),
 ];
 
-/// The remaining commands, grouped by task and listed by name only.
-const COMMAND_GROUPS: &[(&str, &str)] = &[
-    (
-        "Manage traffic:",
-        "canary, bake, switch, shift, rules, policy, instance",
-    ),
-    ("Inspect:", "services, history, resolve, watch"),
-    ("Add instances:", "register, wait, source, link"),
-    (
-        "Run the registry:",
-        "serve, cluster, cert, auth, snapshot, reroute, forget",
-    ),
-    ("For scripts:", "exit-codes, completions"),
-];
+/// Width of the name column in `trimtab --help`.
+const NAME_WIDTH: usize = 13;
 
-/// Width of the title column for [`COMMAND_GROUPS`].
-const TITLE_WIDTH: usize = 21;
+/// A command's layout. Unlike clap's default, it puts the description and examples first.
+const COMMAND_TEMPLATE: &str =
+    "{about-with-newline}\n{usage-heading} {usage}{after-help}\n\n{all-args}";
 
-/// Sets the top-level help template.
-///
-/// Global options are omitted so that the help fits on one screen. Each subcommand's help lists
-/// them.
-pub(crate) fn with_groups(command: Command) -> Command {
+/// Sorts an option after a command's other options, but before `--help`, which clap puts at 999.
+const LAST_OPTION: usize = 998;
+
+/// Help for `--timeout` in commands that have `--watch`.
+pub(crate) const WATCH_TIMEOUT: &str =
+    "Timeout for the command, or for each refresh with --watch [default: 5s]";
+
+/// Help for `--timeout` in commands that follow a rollout or a bake.
+pub(crate) const ROLLOUT_TIMEOUT: &str =
+    "Stop waiting after this long. The analysis continues in the registry [default: no timeout]";
+
+/// Help for `--timeout` in commands that register an instance.
+#[cfg(unix)]
+pub(crate) const INSTANCE_TIMEOUT: &str = "Default for --drain-timeout [default: 10s]";
+
+/// The global options that only matter to commands that contact the registry.
+pub(crate) const REGISTRY_OPTIONS: &[&str] = &["endpoints", "timeout"];
+
+/// Parses the command line, or prints the help or a usage error and exits.
+pub(crate) fn parse(command: Command) -> ArgMatches {
+    let command = with_groups(command.mut_subcommands(with_examples_first));
+    let error = match command.clone().try_get_matches() {
+        Ok(matches) => return matches,
+        Err(error) => error,
+    };
+
+    // clap only responds to a missing subcommand with help if there are no arguments at all, and it
+    // counts environment variables as arguments.
+    match without_env(command).try_get_matches() {
+        Err(help) if help.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            help.exit()
+        }
+        _ => error.exit(),
+    }
+}
+
+/// Redefines `--timeout` as one of a command's own options, for when the shared help doesn't apply.
+pub(crate) fn timeout(help: &'static str) -> Vec<Arg> {
+    global_options(&["timeout"])
+        .into_iter()
+        .map(|arg| arg.help(help).help_heading(None).display_order(LAST_OPTION))
+        .collect()
+}
+
+/// Hides global options that a command accepts but ignores.
+pub(crate) fn hide(names: &[&str]) -> Vec<Arg> {
+    global_options(names)
+        .into_iter()
+        .map(|arg| arg.hide(true))
+        .collect()
+}
+
+/// Returns copies of the named global options. Adding one to a command replaces the original, for
+/// that command and its subcommands.
+fn global_options(names: &[&str]) -> Vec<Arg> {
+    let global = GlobalArgs::augment_args(Command::new("global"));
+    global
+        .get_arguments()
+        .filter(|arg| names.contains(&arg.get_id().as_str()))
+        .cloned()
+        .collect()
+}
+
+/// Sets the top-level help template, which leaves the global options to each command's help.
+fn with_groups(command: Command) -> Command {
     let styles = command.get_styles();
     let heading = styles.get_header();
     let literal = styles.get_literal();
 
-    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
-    for subcommand in PRIMARY_COMMANDS
-        .iter()
-        .filter_map(|name| command.find_subcommand(name))
-    {
-        let name = subcommand.get_name();
-        let about = subcommand.get_about().unwrap_or_default();
-        template += &format!("  {literal}{name:<10}{literal:#}{about}\n");
-    }
-
-    template += "\n";
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (title, names) in COMMAND_GROUPS {
-        let padding = " ".repeat(TITLE_WIDTH - title.len());
-        template += &format!("{heading}{title}{heading:#}{padding}{names}\n");
+        template += &format!("\n{heading}{title}:{heading:#}\n");
+        // Some commands only exist on Unix.
+        for subcommand in names
+            .iter()
+            .filter_map(|name| command.find_subcommand(name))
+        {
+            let name = subcommand.get_name();
+            let about = subcommand.get_about().unwrap_or_default();
+            template += &format!("  {literal}{name:<NAME_WIDTH$}{literal:#}{about}\n");
+        }
     }
 
-    template += "\nAdd --help to a command to see its options and examples.";
+    template += "\nAdd --help to a command to see its examples and options.";
     command.help_template(template)
+}
+
+fn with_examples_first(command: Command) -> Command {
+    command
+        .help_template(COMMAND_TEMPLATE)
+        .mut_subcommands(with_examples_first)
+}
+
+fn without_env(command: Command) -> Command {
+    command
+        .mut_args(|arg| arg.env(None))
+        .mut_subcommands(without_env)
 }

@@ -65,16 +65,16 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a registry replica
-    #[command(after_help = serve::EXAMPLES)]
+    #[command(after_help = serve::EXAMPLES, args = help::hide(help::REGISTRY_OPTIONS))]
     Serve(Box<serve::ServeCommand>),
     /// Show alarms and the traffic that each release receives
-    #[command(after_help = status::EXAMPLES)]
+    #[command(after_help = status::EXAMPLES, args = help::timeout(help::WATCH_TIMEOUT))]
     Status(status::StatusArgs),
     /// Diagnose setup problems and suggest fixes
     #[command(after_help = check::EXAMPLES)]
     Check(check::CheckArgs),
     /// Open the web console in a browser
-    #[command(after_help = console::EXAMPLES)]
+    #[command(after_help = console::EXAMPLES, args = help::timeout(console::TIMEOUT_HELP))]
     Console(console::ConsoleArgs),
     /// List services
     #[command(after_help = services::EXAMPLES)]
@@ -83,18 +83,19 @@ enum Command {
     #[command(after_help = resolve::EXAMPLES)]
     Resolve(resolve::ResolveArgs),
     /// Stream changes to a service as callers see them
-    #[command(after_help = watch::EXAMPLES)]
+    #[command(after_help = watch::EXAMPLES, args = help::timeout(watch::TIMEOUT_HELP))]
     Watch(watch::WatchArgs),
     /// Register and health-check a server that's started separately
     #[cfg(unix)]
-    #[command(after_help = register::EXAMPLES)]
+    #[command(after_help = register::EXAMPLES, args = help::timeout(help::INSTANCE_TIMEOUT))]
     Register(register::RegisterArgs),
     /// Run an application and register it as an instance
     #[cfg(unix)]
-    #[command(after_help = run_command::EXAMPLES)]
+    #[command(after_help = run_command::EXAMPLES, args = help::timeout(help::INSTANCE_TIMEOUT))]
     Run(run_command::RunArgs),
     /// Wait until a group has enough ready instances
     #[command(after_help = wait_command::EXAMPLES)]
+    #[command(args = help::timeout(wait_command::TIMEOUT_HELP))]
     Wait(wait_command::WaitArgs),
     /// Roll out a release in steps, with automatic rollback
     #[command(after_help = rollout::EXAMPLES)]
@@ -102,8 +103,8 @@ enum Command {
     /// Send a share of traffic to a new release
     #[command(after_help = canary::EXAMPLES)]
     Canary(canary::CanaryArgs),
-    /// Analyze a release at its current share, and roll it back if it's worse
-    #[command(after_help = rollout::bake::EXAMPLES)]
+    /// Analyze a release at its current share, and roll back if needed
+    #[command(after_help = rollout::bake::EXAMPLES, args = help::timeout(help::ROLLOUT_TIMEOUT))]
     Bake(rollout::bake::BakeArgs),
     /// Set the weights of a service's groups
     #[command(after_help = shift::EXAMPLES)]
@@ -114,7 +115,7 @@ enum Command {
     /// Route traffic to the groups that are running after a restore
     #[command(after_help = reroute::EXAMPLES)]
     Reroute(reroute::RerouteArgs),
-    /// Show or change the rules that route requests by header, cookie or path
+    /// Show or change routing by header, cookie or path
     #[command(after_help = rules::EXAMPLES)]
     Rules(rules::RulesArgs),
     /// Show or change a service's load balancing policy
@@ -124,7 +125,7 @@ enum Command {
     #[command(after_help = rollback::EXAMPLES)]
     Rollback(rollback::RollbackArgs),
     /// Retire a group that no longer receives traffic
-    #[command(after_help = teardown::EXAMPLES)]
+    #[command(after_help = teardown::EXAMPLES, args = help::timeout(teardown::TIMEOUT_HELP))]
     Teardown(teardown::TeardownArgs),
     /// Show a service's change history
     #[command(after_help = history::EXAMPLES)]
@@ -135,17 +136,17 @@ enum Command {
     /// Drain or undrain one instance
     #[command(after_help = instance::EXAMPLES)]
     Instance(instance::InstanceArgs),
-    /// Manage the Kubernetes clusters and namespaces that provide instances
+    /// Manage which Kubernetes namespaces can provide instances
     #[command(after_help = source::EXAMPLES)]
     Source(source::SourceArgs),
     /// Import services from another region for failover
-    #[command(after_help = link::EXAMPLES)]
+    #[command(after_help = link::EXAMPLES, args = help::hide(&["timeout"]))]
     Link(link::LinkArgs),
     /// Inspect and manage the registry's replicas
-    #[command(after_help = cluster::EXAMPLES)]
+    #[command(after_help = cluster::EXAMPLES, args = help::timeout(cluster::TIMEOUT_HELP))]
     Cluster(cluster::ClusterArgs),
     /// Issue and inspect TLS certificates
-    #[command(after_help = cert::EXAMPLES)]
+    #[command(after_help = cert::EXAMPLES, args = help::hide(help::REGISTRY_OPTIONS))]
     Cert(cert::CertArgs),
     /// List the registry's clients, and revoke identities
     #[command(after_help = auth::EXAMPLES)]
@@ -157,13 +158,14 @@ enum Command {
     #[command(after_help = snapshot::EXAMPLES)]
     Snapshot(snapshot::SnapshotArgs),
     /// Run a local demo that rolls out good and bad releases
-    #[command(after_help = demo::EXAMPLES)]
+    #[command(after_help = demo::EXAMPLES, args = help::hide(&["timeout"]))]
     Demo(demo::DemoArgs),
     /// List exit codes and JSON error reasons
     #[command(after_help = format!("{EXIT_CODES_HELP}\n\nExamples:\n  trimtab exit-codes"))]
+    #[command(args = help::hide(help::REGISTRY_OPTIONS))]
     ExitCodes,
     /// Print a shell completion script
-    #[command(after_help = completions::EXAMPLES)]
+    #[command(after_help = completions::EXAMPLES, args = help::hide(help::REGISTRY_OPTIONS))]
     Completions(completions::CompletionsArgs),
     /// Write the man pages to a directory
     #[command(hide = true, after_help = man::EXAMPLES)]
@@ -199,7 +201,7 @@ fn main() -> process::ExitCode {
         return run_command::parent_death_signal::exec_child();
     }
 
-    let matches = help::with_groups(Cli::command()).get_matches();
+    let matches = help::parse(Cli::command());
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.global.color.apply();
     let output = Output::new(cli.global.output);

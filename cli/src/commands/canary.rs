@@ -13,15 +13,9 @@ pub(crate) const EXAMPLES: &str = "\
 The other groups divide the remaining traffic in their current proportions. With `even`, the share
 follows ready capacity, up to 10%: one instance of v42 alongside 99 of v41 receives 1%.
 
-The command is safe to repeat. It changes nothing if the release already has at least this share or
-is being baked; use `trimtab shift` to lower a share. Nothing rolls a canary back until you run
-`trimtab bake`.
-
-A new release's canary rolls back the previous canary, if that never reached 100%. If it did and is
-still being analyzed, the command exits with code 3.
-
-A higher share needs --force if the release is clearly slower than the others, has a clearly higher
-error rate, or didn't pass its latest bake.
+Nothing rolls the canary back for errors until you run `trimtab bake`. The command is safe to repeat
+and never lowers a share; use `trimtab shift` for that. Any other unfinished canary is rolled back
+first. For details, see docs/reference/deploys.md.
 
 Examples:
   trimtab canary catalog v42                  the same share for each instance, at most 10%

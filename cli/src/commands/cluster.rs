@@ -12,6 +12,9 @@ use crate::output::table::{PLAIN, wrapped};
 
 mod screen;
 
+pub(crate) const TIMEOUT_HELP: &str =
+    "Overall timeout [default: 5s for reads, 16s for changes, 60s for a replica to catch up]";
+
 pub(crate) const EXAMPLES: &str = "\
 `cluster status` exits with code 3 if the responding replica has no leader.
 

@@ -24,6 +24,8 @@ use crate::signals::shutdown_requested;
 
 mod proxy;
 
+pub(crate) const TIMEOUT_HELP: &str = "Timeout for reaching the registry on startup [default: 5s]";
+
 pub(crate) const EXAMPLES: &str = "\
 Runs a local proxy until you press Ctrl-C, so that your browser doesn't need a client certificate.
 The proxy connects using --endpoints and --tls, and fails over between replicas. The replicas don't

@@ -38,14 +38,15 @@ pub(crate) struct InstanceArgs {
 enum Command {
     /// Stop sending new requests to an instance, regardless of its reported status
     Drain {
-        #[command(flatten)]
-        instance: Instance,
-
         /// Undrain automatically after this long [default: stay drained until `undrain`]
         #[arg(long = "for", value_name = "DURATION", value_parser = positive_duration)]
         limit: Option<Duration>,
+
+        #[command(flatten)]
+        instance: Instance,
     },
     /// Resume sending requests to a drained instance
+    #[command(mut_arg("force", |arg| arg.hide(true)))]
     Undrain(Instance),
 }
 

@@ -3,7 +3,7 @@
 use clap::Args;
 use trimtab_admin::change::{ChangeOptions, RollbackTarget, Undo};
 
-use crate::args::{ChangeArgs, service_groups};
+use crate::args::{ChangeArgs, EXPECT_REVISIONS_HELP, service_groups};
 use crate::change;
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
@@ -11,15 +11,11 @@ use crate::output::route::{in_flight_notes, route_line};
 use crate::replaced;
 
 pub(crate) const EXAMPLES: &str = "\
-GROUP defaults to the latest deploy, which `trimtab status SERVICE` shows. It loses its traffic and
-rules, the other releases get their earlier weights, and it can't be deployed again without
---redeploy. Its rollout is aborted for all services. Repeating the command changes nothing.
+GROUP defaults to the latest deploy. The earlier weights are restored and its rollout is aborted.
+The release can't be deployed again without --redeploy, and the command is safe to repeat.
 
-A dark or withdrawn release is only marked as rolled back. Naming any other release is an error. To
-go back further than one deploy, use `trimtab switch`.
-
-If the earlier releases have no ready or suspect instances, the command exits with code 3 unless you
-pass --force.
+If the earlier releases are down, the rollback requires --force. To go back further than one deploy,
+use `trimtab switch`. For details, see docs/reference/deploys.md.
 
 Examples:
   trimtab rollback catalog --reason 'errors in v42'
@@ -29,6 +25,7 @@ Examples:
   trimtab rollback catalog --dry-run          preview the rollback";
 
 #[derive(Debug, Args)]
+#[command(mut_arg("expect_revision", |arg| arg.help(EXPECT_REVISIONS_HELP)))]
 pub(crate) struct RollbackArgs {
     /// A service and the release to roll back from, or one SERVICE=GROUP pair per service
     #[arg(required = true, value_name = "SERVICE [GROUP] | SERVICE=GROUP ...")]

@@ -9,6 +9,7 @@ use trimtab_proto::v1::RolloutAction;
 
 use crate::context::Context;
 use crate::error::CliError;
+use crate::help;
 
 pub(crate) mod bake;
 mod check;
@@ -47,12 +48,13 @@ pub(crate) struct RolloutArgs {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Start a rollout of one or more services
-    #[command(after_help = start::EXAMPLES)]
+    #[command(after_help = start::EXAMPLES, args = help::timeout(help::ROLLOUT_TIMEOUT))]
     Start(Box<start::StartArgs>),
     /// Show a rollout and its canary analysis, or list rollouts
+    #[command(args = help::timeout(help::WATCH_TIMEOUT))]
     Status(status::StatusArgs),
     /// Wait until a rollout is completed, rolled back, held or paused
-    #[command(after_help = wait::EXAMPLES)]
+    #[command(after_help = wait::EXAMPLES, args = help::timeout(help::ROLLOUT_TIMEOUT))]
     Wait(wait::WaitArgs),
     /// Pause at the current step. A failing canary is still rolled back
     Pause(update::UpdateArgs),

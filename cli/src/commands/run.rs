@@ -48,18 +48,16 @@ pub(crate) const EXAMPLES: &str = "\
 Starts your application and registers it. The instance is STARTING, and receives no new requests,
 until its health check passes and whenever it is unhealthy.
 
-On SIGTERM, Ctrl-C or a teardown, the instance is DRAINING until every caller has acknowledged and
-all connections to its port have closed. The application's process group then receives the stop
-signal, and the instance is deregistered once those processes exit. A second SIGTERM skips the wait,
-and a third kills the application. Other signals are forwarded, except for SIGKILL, SIGSTOP, SIGTSTP
-and fault signals such as SIGSEGV. The exit code is the application's, or 0 after a teardown.
+On SIGTERM, Ctrl-C or a teardown, the instance drains before the application receives the stop
+signal. A second SIGTERM skips the wait, and a third kills the application. The exit code is the
+application's, or 0 after a teardown.
 
 The application's environment includes TRIMTAB_SERVICE, TRIMTAB_GROUP, TRIMTAB_INSTANCE_ID,
 TRIMTAB_ADDRESS, TRIMTAB_ZONE, TRIMTAB_ENDPOINTS, TRIMTAB_TLS, TRIMTAB_SERVES_TLS and
 TRIMTAB_REGISTER=false. Unless you provide an xDS bootstrap, GRPC_XDS_BOOTSTRAP_CONFIG is also set
 so that gRPC clients can dial xds:///SERVICE.
 
-Checks:
+Values for --check:
   tcp, tcp://HOST:PORT             accepts a connection
   /PATH, http://HOST:PORT/PATH     responds to a GET with a status from 200 to 399
   https://HOST:PORT/PATH           the same over TLS; only verified with --serves-tls

@@ -37,6 +37,7 @@ Examples:
 const LOG_DEFAULT: &str = "warn,trimtab_server=info,trimtab_tls=info";
 
 #[derive(Debug, Args)]
+#[command(mut_args(|arg| arg.hide_env_values(true)))]
 pub(crate) struct ServeCommand {
     #[command(flatten)]
     settings: ServeArgs,
@@ -45,7 +46,6 @@ pub(crate) struct ServeCommand {
     #[arg(
         long,
         env = "TRIMTAB_LOG_FORMAT",
-        hide_env_values = true,
         value_enum,
         default_value_t = LogFormat::Text
     )]

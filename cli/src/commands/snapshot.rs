@@ -19,6 +19,7 @@ use self::restore::RestoreArgs;
 use self::save::SaveArgs;
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
+use crate::help;
 
 pub(crate) const EXAMPLES: &str = "\
 A snapshot contains all routes, groups, instances and history as of one revision. Restoring it
@@ -41,13 +42,13 @@ pub(crate) struct SnapshotArgs {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Save a snapshot of the running registry or a stopped replica
-    #[command(after_help = save::EXAMPLES)]
+    #[command(after_help = save::EXAMPLES, args = help::timeout(save::TIMEOUT_HELP))]
     Save(SaveArgs),
     /// Summarize a snapshot file or a stopped replica's data directory
-    #[command(after_help = inspect::EXAMPLES)]
+    #[command(after_help = inspect::EXAMPLES, args = help::hide(help::REGISTRY_OPTIONS))]
     Inspect(InspectArgs),
     /// Restore a snapshot into a new cluster's data directory
-    #[command(after_help = restore::EXAMPLES)]
+    #[command(after_help = restore::EXAMPLES, args = help::hide(help::REGISTRY_OPTIONS))]
     Restore(RestoreArgs),
 }
 

@@ -3,7 +3,7 @@
 use clap::Args;
 use trimtab_admin::change::{ServiceShift, ShiftTarget};
 
-use crate::args::{ChangeArgs, service_groups};
+use crate::args::{ChangeArgs, EXPECT_REVISIONS_HELP, service_groups};
 use crate::change;
 use crate::context::Context;
 use crate::error::CliError;
@@ -12,14 +12,11 @@ pub(crate) const EXAMPLES: &str = "\
 The other groups keep running, so `trimtab rollback` can restore their traffic immediately. If you
 specify several services, they are switched atomically.
 
-The switch requires --force if the group has a clearly higher error rate or latency than the groups
-it replaces. For the next hour, an alarm fires if the service performs worse than it did before.
+The switch requires --force if the group is clearly worse than the groups it replaces, or didn't
+pass its latest bake. To finish a rollout early, use `trimtab rollout promote --all` instead.
 
-A release whose latest bake is running or didn't pass also requires --force. Switching to a standby
-release is a return, which `rollback` never undoes. If it holds a new build, add --redeploy.
-
-During a rollout, switching to its canary is rejected; use `trimtab rollout promote --all` instead.
-Switching to any other group ends the rollout.
+If a standby release holds a new build, add --redeploy, or `rollback` won't undo the switch. For
+details, see docs/reference/deploys.md.
 
 Examples:
   trimtab switch catalog v42
@@ -28,6 +25,7 @@ Examples:
   trimtab switch catalog=v42 cart=v17";
 
 #[derive(Debug, Args)]
+#[command(mut_arg("expect_revision", |arg| arg.help(EXPECT_REVISIONS_HELP)))]
 pub(crate) struct SwitchArgs {
     /// A service and group, or one SERVICE=GROUP pair per service
     #[arg(required = true, value_name = "SERVICE GROUP | SERVICE=GROUP ...")]

@@ -32,30 +32,19 @@ const REQUEST_MARGIN: Duration = Duration::from_millis(2_500);
 /// The registry's default for `--idle-for`.
 const IDLE_FOR_DEFAULT: Duration = Duration::from_secs(30);
 
+pub(crate) const TIMEOUT_HELP: &str = "Overall timeout [default: --idle-for plus 30s for the \
+    group to become idle, then --end-streams-after plus 30s for its instances to exit]";
+
 pub(crate) const EXAMPLES: &str = "\
 Waits until the group is idle, tells its instances to drain and exit, and returns once they have
-deregistered. You can't roll back to the group afterward. Unless you set --timeout, the command
-waits up to --idle-for plus 30s for the group to become idle.
+deregistered. You can't roll back to the group afterward. The teardown is rejected if the group has
+weight, or if its replacement has an alarm or didn't pass its latest bake.
 
-Trimtab can't stop Kubernetes Pods or Eureka instances. They receive no new requests, and the group
-stays RETIRING until you stop them. The command returns once their in-flight requests complete, and
-prints what to delete.
+Trimtab can't stop Kubernetes Pods or Eureka instances, so it stops their traffic and prints what
+you need to delete.
 
-The teardown is rejected if:
-  - The group has weight. --force only overrides this for a service's last group, which deletes the
-    service and its history and requires the operator role.
-  - The group has in-flight requests, it received traffic within --idle-for, or a caller hasn't
-    acknowledged the route. Override with --force.
-  - Its replacement has an alarm or didn't pass its latest bake, so you may still need to roll back.
-    Override with --ignore-alarms. A bake that is still running or held must finish first.
-
---old and --replaced-by succeed if there is nothing to tear down. They skip dark and withdrawn
-releases, and any that a rule targets, with a warning.
-
-For long-lived streams, use --end-streams-after instead of --force. The group stops receiving new
-requests, and its instances begin their graceful shutdown once the last request completes or the
-time is up. The registry handles this, so it's safe to interrupt the command, or to rerun it with a
-different duration. `trimtab status` shows the remaining in-flight requests.
+If long-lived streams keep the group busy, use --end-streams-after instead of --force. For details,
+see docs/reference/deploys.md.
 
 Examples:
   trimtab teardown catalog v41
@@ -65,7 +54,22 @@ Examples:
   trimtab teardown catalog v41 --end-streams-after 10m
   trimtab teardown catalog v41 --timeout 2m --reason 'v42 is stable'";
 
+const WAIT_HELP: &str =
+    "Wait for the group to become idle, and then for its instances to exit. This is the default";
+
+const NO_WAIT_HELP: &str =
+    "Fail if the group isn't idle yet, and otherwise return as soon as the teardown starts";
+
+const FORCE_HELP: &str = "Proceed even if the group is in use or its replacement has an alarm. \
+    Forcing a service's last group deletes the service and its history, and requires the operator \
+    role";
+
 #[derive(Debug, Args)]
+#[command(
+    mut_arg("wait", |arg| arg.help(WAIT_HELP)),
+    mut_arg("no_wait", |arg| arg.help(NO_WAIT_HELP)),
+    mut_arg("force", |arg| arg.help(FORCE_HELP))
+)]
 pub(crate) struct TeardownArgs {
     /// Service name
     service: String,

@@ -16,6 +16,8 @@ use crate::output::format::format_duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+pub(crate) const TIMEOUT_HELP: &str = "How long to wait for the instances [default: 30s]";
+
 pub(crate) const EXAMPLES: &str = "\
 Use this in deploy scripts after starting a release's instances. Exits with code 3 if they aren't
 ready within --timeout. The service and group don't have to exist yet.

@@ -11,10 +11,12 @@ use crate::error::CliError;
 use crate::output::route;
 use crate::output::route::route_line;
 
+pub(crate) const TIMEOUT_HELP: &str =
+    "Exit if no replica responds for this long [default: keep retrying]";
+
 pub(crate) const EXAMPLES: &str = "\
 Prints the current state, then one line per change until Ctrl-C. The command fails over if its
-replica goes down or loses its leader, and reports when no replica has a leader. With --timeout, it
-exits if no replica responds for that long.
+replica goes down or loses its leader, and reports when no replica has a leader.
 
 Examples:
   trimtab watch catalog

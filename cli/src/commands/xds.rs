@@ -71,7 +71,12 @@ struct BootstrapArgs {
     #[arg(long, value_name = "SERVICE[/GROUP]", value_parser = parse_part_of)]
     part_of: Option<String>,
     /// Zone that the client runs in
-    #[arg(long, value_name = "ZONE", default_value = "")]
+    #[arg(
+        long,
+        value_name = "ZONE",
+        default_value = "",
+        hide_default_value = true
+    )]
     zone: String,
     /// Write the configuration to this file [default: stdout]
     #[arg(long, value_name = "FILE")]

@@ -2,8 +2,10 @@
 
 use std::fs;
 
+use trimtab_tests::process::CommandOutput;
+
 use crate::golden;
-use crate::process::run;
+use crate::process::{run, trimtab};
 
 /// Path to the reference docs, relative to the golden directory.
 const REFERENCE: &str = "../../../../docs/reference";
@@ -11,8 +13,8 @@ const REFERENCE: &str = "../../../../docs/reference";
 const COMMANDS: &str = "# Commands
 
 This page is generated from each command's `--help` output. All commands also accept the
-[global options](#global-options). Flags marked `[env: NAME]` can be set with that environment
-variable.
+[global options](#global-options), although some have their own `--timeout`. Flags marked
+`[env: NAME]` can be set with that environment variable.
 ";
 
 const EXIT_CODES: &str = "# Exit codes
@@ -50,22 +52,12 @@ A command line that can't be parsed is always reported as text, with exit code 2
 
 /// Returns the subcommands listed in a command's help.
 fn subcommands(help: &str) -> Vec<&str> {
-    let sections = help
-        .split("\n\n")
-        .skip_while(|section| !section.starts_with("Usage:"));
-    let lists = sections
-        .skip(1)
-        .take_while(|section| !section.starts_with("Options") && !section.starts_with("Arguments"));
+    // The top-level help lists nothing but commands, under several headings.
+    let is_top_level = help.contains("Usage: trimtab [OPTIONS] <COMMAND>");
+    let sections = help.split("\n\n");
+    let lists = sections.filter(|section| is_top_level || section.starts_with("Commands:"));
     let lines = lists.flat_map(str::lines);
-    let names = lines.flat_map(|line| match line.strip_prefix("  ") {
-        Some(described) => Vec::from_iter(described.split(' ').next()),
-        // The top-level help groups commands into lines such as "Inspect:  services, history".
-        None => Vec::from_iter(
-            line.split(":  ")
-                .skip(1)
-                .flat_map(|list| list.trim().split(", ")),
-        ),
-    });
+    let names = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     names.filter(|name| !["", "help"].contains(name)).collect()
 }
 
@@ -92,8 +84,9 @@ fn command_reference_is_up_to_date() {
         let level = "#".repeat(name.split(' ').count().max(2));
         page += &format!("\n{level} {name}\n\n```text\n{own}\n```\n");
     }
-    let help = run(&["status", "--help"]).stdout;
+    let help = run(&["services", "--help"]).stdout;
     let global = help
+        .trim_end()
         .split("\n\n")
         .find(|section| section.starts_with("Global options:"))
         .unwrap();
@@ -103,10 +96,13 @@ fn command_reference_is_up_to_date() {
 }
 
 #[test]
-fn help_fits_one_screen_and_lists_every_command() {
+fn help_describes_every_command_in_one_line() {
     let help = run(&["--help"]).stdout;
-    assert!(help.lines().count() <= 24, "{help}");
     assert!(help.lines().all(|line| line.len() <= 80), "{help}");
+    for line in help.lines().filter(|line| line.starts_with("  ")) {
+        assert!(line.split_whitespace().count() > 1, "{line}");
+    }
+
     let completions = run(&["completions", "fish"]).stdout;
     let lines = completions.lines();
     let mut all = Vec::from_iter(lines.filter_map(|line| {
@@ -120,6 +116,83 @@ fn help_fits_one_screen_and_lists_every_command() {
     all.sort_unstable();
     listed.sort_unstable();
     assert_eq!(listed, all);
+}
+
+#[test]
+fn a_missing_subcommand_prints_help_regardless_of_the_environment() {
+    let variables = [
+        ("TRIMTAB_ENDPOINTS", "127.0.0.1:1"),
+        ("TRIMTAB_TLS", "certs"),
+        ("TRIMTAB_OUTPUT", "json"),
+        ("TRIMTAB_OUTPUT", "invalid"),
+    ];
+    let commands: [(&[&str], &str); 3] = [
+        (&[], "\nGet started:\n"),
+        (&["rollout"], "\nCommands:\n"),
+        (&["cert"], "\nCommands:\n"),
+    ];
+    for (name, value) in variables {
+        for (arguments, heading) in commands {
+            let output = trimtab(arguments).env(name, value).output().unwrap();
+            let output = CommandOutput::new(output);
+            assert_eq!(output.code, Some(2), "{name}={value} {arguments:?}");
+            assert!(output.stderr.contains(heading), "{}", output.stderr);
+        }
+    }
+}
+
+#[test]
+fn an_invalid_variable_is_reported_once_there_is_a_command() {
+    let mut command = trimtab(&["exit-codes"]);
+    let output = command.env("TRIMTAB_OUTPUT", "yaml").output().unwrap();
+    let output = CommandOutput::new(output);
+    assert_eq!(output.code, Some(2));
+    assert!(output.stderr.contains("'yaml'"), "{}", output.stderr);
+}
+
+#[test]
+fn examples_come_before_the_options() {
+    for (name, help) in texts() {
+        if let Some((before, after)) = help.split_once("\nExamples:\n") {
+            assert!(!before.contains("ptions:\n"), "{name}");
+            assert!(after.contains("\nOptions:\n"), "{name}");
+        }
+    }
+}
+
+#[test]
+fn shared_options_are_described_for_each_command() {
+    let help = |command: &str| {
+        let text = run(&Vec::from_iter(command.split(' ').chain(["--help"]))).stdout;
+        Vec::from_iter(text.split_whitespace()).join(" ")
+    };
+
+    assert!(help("switch").contains("30s for changes"));
+    for command in ["rollout start", "rollout wait", "bake"] {
+        let text = help(command);
+        assert!(text.contains("[default: no timeout]"), "{text}");
+        assert!(!text.contains("30s for changes"), "{text}");
+    }
+
+    assert!(help("switch").contains("every caller is using the change"));
+    assert!(!help("teardown").contains("every caller is using the change"));
+
+    assert!(help("switch").contains("SERVICE=REVISION"));
+    assert!(!help("canary").contains("SERVICE=REVISION"));
+
+    assert!(!help("cert issue").contains("--endpoints"));
+}
+
+#[test]
+fn a_redefined_timeout_applies_before_or_after_the_command() {
+    for command in [
+        "--timeout 100ms watch catalog --endpoints 127.0.0.1:1",
+        "watch catalog --endpoints 127.0.0.1:1 --timeout 100ms",
+    ] {
+        // Without a timeout, `watch` would retry forever.
+        let output = run(&Vec::from_iter(command.split(' ')));
+        assert_eq!(output.code, Some(3), "{}", output.stderr);
+    }
 }
 
 #[test]

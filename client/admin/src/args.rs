@@ -62,8 +62,8 @@ pub struct SignalArgs {
     )]
     thresholds: Vec<wire::SignalThreshold>,
 
-    /// What to do if callers report too little traffic to analyze. With `continue`, each step
-    /// passes once its duration has elapsed [default: hold]
+    /// What to do if callers report too little traffic to analyze. With `continue`, proceed
+    /// once the minimum duration has elapsed [default: hold]
     #[arg(long, value_enum, value_name = "ACTION")]
     if_no_data: Option<IfNoData>,
 

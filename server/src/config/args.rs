@@ -25,14 +25,29 @@ pub struct ServeArgs {
     #[arg(long, env = "TRIMTAB_LISTEN", value_name = "IP:PORT")]
     pub listen: Option<SocketAddr>,
     /// Serve xDS on this address, for proxyless gRPC clients and Envoy [default: off]
-    #[arg(long, env = "TRIMTAB_XDS", value_name = "IP:PORT")]
+    #[arg(
+        long,
+        env = "TRIMTAB_XDS",
+        value_name = "IP:PORT",
+        help_heading = "Protocols"
+    )]
     pub xds: Option<SocketAddr>,
     /// Serve DNS on this address over UDP and TCP, with names such as catalog.trimtab [default:
     /// off]
-    #[arg(long, env = "TRIMTAB_DNS", value_name = "IP:PORT")]
+    #[arg(
+        long,
+        env = "TRIMTAB_DNS",
+        value_name = "IP:PORT",
+        help_heading = "Protocols"
+    )]
     pub dns: Option<SocketAddr>,
     /// Serve Eureka's REST API on this address, for Spring Cloud applications [default: off]
-    #[arg(long, env = "TRIMTAB_EUREKA", value_name = "IP:PORT")]
+    #[arg(
+        long,
+        env = "TRIMTAB_EUREKA",
+        value_name = "IP:PORT",
+        help_heading = "Protocols"
+    )]
     pub eureka: Option<SocketAddr>,
 
     /// Allow plaintext Eureka clients to read and register these services. Each name can contain
@@ -41,7 +56,8 @@ pub struct ServeArgs {
         long,
         env = "TRIMTAB_EUREKA_PLAINTEXT",
         value_name = "SERVICE,...",
-        value_delimiter = ','
+        value_delimiter = ',',
+        help_heading = "Protocols"
     )]
     pub eureka_plaintext: Option<Vec<ServicePattern>>,
 
@@ -50,7 +66,8 @@ pub struct ServeArgs {
         long,
         env = "TRIMTAB_EUREKA_EXPORT",
         value_name = "SERVICE,...",
-        value_delimiter = ','
+        value_delimiter = ',',
+        help_heading = "Protocols"
     )]
     pub eureka_export: Option<Vec<ServicePattern>>,
 
@@ -59,7 +76,8 @@ pub struct ServeArgs {
         long,
         env = "TRIMTAB_EUREKA_BRIDGE",
         value_name = "URL",
-        hide_env_values = true
+        hide_env_values = true,
+        help_heading = "Protocols"
     )]
     pub eureka_bridge: Option<String>,
 
@@ -68,12 +86,18 @@ pub struct ServeArgs {
         long,
         env = "TRIMTAB_EUREKA_IMPORT",
         value_name = "SERVICE,...",
-        value_delimiter = ','
+        value_delimiter = ',',
+        help_heading = "Protocols"
     )]
     pub eureka_import: Option<Vec<ServicePattern>>,
 
     /// Serve the console, the HTTP API, /metrics, /livez and /readyz on this address [default: off]
-    #[arg(long, env = "TRIMTAB_HTTP", value_name = "IP:PORT")]
+    #[arg(
+        long,
+        env = "TRIMTAB_HTTP",
+        value_name = "IP:PORT",
+        help_heading = "Console"
+    )]
     pub http: Option<SocketAddr>,
     /// Additional hostnames to accept on --http. IP addresses, localhost and the --advertise host
     /// are always accepted
@@ -81,11 +105,17 @@ pub struct ServeArgs {
         long,
         env = "TRIMTAB_HTTP_HOSTS",
         value_name = "HOST,...",
-        value_delimiter = ','
+        value_delimiter = ',',
+        help_heading = "Console"
     )]
     pub http_hosts: Option<Vec<String>>,
     /// Name shown in the console and webhook notifications, such as production-eu
-    #[arg(long, env = "TRIMTAB_CLUSTER_NAME", value_name = "NAME")]
+    #[arg(
+        long,
+        env = "TRIMTAB_CLUSTER_NAME",
+        value_name = "NAME",
+        help_heading = "Console"
+    )]
     pub cluster_name: Option<String>,
     /// Add a link to the console, such as `Logs=https://logs.corp/?q={service}`. Links that use
     /// {group}, {instance} or {host} appear on each instance. Can be repeated
@@ -93,7 +123,8 @@ pub struct ServeArgs {
         long,
         env = "TRIMTAB_CONSOLE_LINK",
         value_name = "TITLE=URL",
-        value_delimiter = '\n'
+        value_delimiter = '\n',
+        help_heading = "Console"
     )]
     pub console_link: Option<Vec<String>>,
     /// Address that peers and clients use to reach this replica [default: its --peers entry, or
@@ -130,15 +161,30 @@ pub struct ServeArgs {
     pub snapshot_count: Option<u64>,
     /// How long to wait for an unresponsive leader before electing a new one, from 500ms to 10s.
     /// Increase it on all replicas if their machines or disks often stall [default: 500ms]
-    #[arg(long, env = "TRIMTAB_ELECTION_TIMEOUT", value_name = "DURATION")]
+    #[arg(
+        long,
+        env = "TRIMTAB_ELECTION_TIMEOUT",
+        value_name = "DURATION",
+        help_heading = "Tuning"
+    )]
     pub election_timeout: Option<String>,
     /// Memory limit in MiB. The replica rejects new callers as it approaches the limit [default on
     /// Linux: the container's limit, or the machine's memory]
-    #[arg(long, env = "TRIMTAB_MEMORY_LIMIT", value_name = "MIB")]
+    #[arg(
+        long,
+        env = "TRIMTAB_MEMORY_LIMIT",
+        value_name = "MIB",
+        help_heading = "Tuning"
+    )]
     pub memory_limit: Option<usize>,
     /// How long to delay removals when many instances stop sending keepalives at the same time. Use
     /// 0s to disable [default: 60s]
-    #[arg(long, env = "TRIMTAB_MASS_EXPIRY_HOLD", value_name = "DURATION")]
+    #[arg(
+        long,
+        env = "TRIMTAB_MASS_EXPIRY_HOLD",
+        value_name = "DURATION",
+        help_heading = "Tuning"
+    )]
     pub mass_expiry_hold: Option<String>,
     /// Directory containing this replica's `tls.crt`, `tls.key` and `ca.crt`. Set from the global
     /// `--tls` flag.
@@ -151,12 +197,18 @@ pub struct ServeArgs {
         long,
         env = "TRIMTAB_ROLE_MAPPING",
         value_name = "ROLE=PATTERN",
-        value_delimiter = ','
+        value_delimiter = ',',
+        help_heading = "Security"
     )]
     pub role_mapping: Option<Vec<String>>,
     /// How long clients can still read and renew leases after their certificate expires. Use 0s to
     /// disable [default: the certificate's lifetime, up to 72h]
-    #[arg(long, env = "TRIMTAB_EXPIRED_CERT_GRACE", value_name = "DURATION")]
+    #[arg(
+        long,
+        env = "TRIMTAB_EXPIRED_CERT_GRACE",
+        value_name = "DURATION",
+        help_heading = "Security"
+    )]
     pub expired_cert_grace: Option<String>,
     /// Reject this identity, such as operator/eve, in addition to those revoked with
     /// `trimtab auth revoke`. Useful when restarting after data loss. Can be repeated
@@ -164,7 +216,8 @@ pub struct ServeArgs {
         long,
         env = "TRIMTAB_REVOKED",
         value_name = "IDENTITY",
-        value_delimiter = ','
+        value_delimiter = ',',
+        help_heading = "Security"
     )]
     pub revoked: Option<Vec<String>>,
     /// Allow these sources to run rollouts, switches and teardowns, for Argo Rollouts. Only applies
@@ -173,42 +226,78 @@ pub struct ServeArgs {
         long,
         env = "TRIMTAB_DEPLOYER_SOURCES",
         value_name = "NAME,...",
-        value_delimiter = ','
+        value_delimiter = ',',
+        help_heading = "Security"
     )]
     pub deployer_sources: Option<Vec<String>>,
     /// Log every change and denied request to this file as JSON lines [default: off]
-    #[arg(long, env = "TRIMTAB_AUDIT_LOG", value_name = "FILE")]
+    #[arg(
+        long,
+        env = "TRIMTAB_AUDIT_LOG",
+        value_name = "FILE",
+        help_heading = "Security"
+    )]
     pub audit_log: Option<PathBuf>,
     /// Send rollout and critical alarm notifications to the URL in this file. Set it on every
     /// replica [default: off]
-    #[arg(long, env = "TRIMTAB_WEBHOOK_URL_FILE", value_name = "FILE")]
+    #[arg(
+        long,
+        env = "TRIMTAB_WEBHOOK_URL_FILE",
+        value_name = "FILE",
+        help_heading = "Notifications"
+    )]
     pub webhook_url_file: Option<PathBuf>,
     /// Sign webhook requests with the Standard Webhooks key in this file
-    #[arg(long, env = "TRIMTAB_WEBHOOK_KEY_FILE", value_name = "FILE")]
+    #[arg(
+        long,
+        env = "TRIMTAB_WEBHOOK_KEY_FILE",
+        value_name = "FILE",
+        help_heading = "Notifications"
+    )]
     pub webhook_key_file: Option<PathBuf>,
     /// File containing the Authorization header value for webhook requests
-    #[arg(long, env = "TRIMTAB_WEBHOOK_AUTHORIZATION_FILE", value_name = "FILE")]
+    #[arg(
+        long,
+        env = "TRIMTAB_WEBHOOK_AUTHORIZATION_FILE",
+        value_name = "FILE",
+        help_heading = "Notifications"
+    )]
     pub webhook_authorization_file: Option<PathBuf>,
     /// Webhook body format. `text` sends only the text field, for chat applications [default: full]
-    #[arg(long, env = "TRIMTAB_WEBHOOK_FORMAT", value_name = "FORMAT")]
+    #[arg(
+        long,
+        env = "TRIMTAB_WEBHOOK_FORMAT",
+        value_name = "FORMAT",
+        help_heading = "Notifications"
+    )]
     pub webhook_format: Option<BodyFormat>,
     /// Prometheus server to query during rollouts [default: off]
-    #[arg(long, env = "TRIMTAB_PROMETHEUS", value_name = "URL")]
+    #[arg(
+        long,
+        env = "TRIMTAB_PROMETHEUS",
+        value_name = "URL",
+        help_heading = "Canary analysis"
+    )]
     pub prometheus: Option<String>,
     /// TOML file defining the PromQL queries available to `rollout start --query`. Set it on every
     /// replica
-    #[arg(long, env = "TRIMTAB_QUERIES", value_name = "FILE")]
+    #[arg(
+        long,
+        env = "TRIMTAB_QUERIES",
+        value_name = "FILE",
+        help_heading = "Canary analysis"
+    )]
     pub queries: Option<PathBuf>,
     /// Give clients without a certificate full read access over --xds, --http and --dns
-    #[arg(long, env = "TRIMTAB_ALLOW_ANONYMOUS")]
+    #[arg(long, env = "TRIMTAB_ALLOW_ANONYMOUS", help_heading = "Security")]
     pub allow_anonymous: bool,
     /// Also accept plaintext connections while migrating to TLS. Plaintext clients have every
     /// permission
-    #[arg(long, env = "TRIMTAB_ALLOW_PLAINTEXT")]
+    #[arg(long, env = "TRIMTAB_ALLOW_PLAINTEXT", help_heading = "Security")]
     pub allow_plaintext: bool,
     /// Allow listening on non-loopback addresses without TLS. Anyone who can connect has every
     /// permission
-    #[arg(long, env = "TRIMTAB_INSECURE")]
+    #[arg(long, env = "TRIMTAB_INSECURE", help_heading = "Security")]
     pub insecure: bool,
 }
 

@@ -16,16 +16,12 @@ use crate::error::CliError;
 use crate::output::rollout::has_ended;
 
 pub(crate) const EXAMPLES: &str = "\
-A bake analyzes a release like a rollout does, and waits, holds, steps back or rolls back under the
-same safeguards. It never goes above the share it started at, and only passes at that share. It runs
-in the registry, so it continues if this command is interrupted.
+Run this after `trimtab canary` or `trimtab switch`. A bake analyzes the release like a rollout
+does, but never goes above its current share. Until the bake passes, the release gets no more
+traffic without --force, and the old release can't be torn down.
 
-Up to 50%, the release is compared with the other groups. Above that, the verdict rests on the
-service's baseline, which is inherited from the deploy's earlier bakes. Until a bake passes, the
-release gets no more traffic without --force, and the old release can't be torn down.
-
-The command is safe to repeat: it joins a running bake, and returns the stored result after a
-finished deploy. If the running bake has other signal options, it waits and then runs its own.
+The bake runs in the registry, so it continues if this command is interrupted, and repeating the
+command joins it. For details, see docs/reference/deploys.md.
 
 Exit codes:
   0  passed, or not analyzed (a first deploy, or no traffic with --if-no-data continue)
@@ -37,7 +33,11 @@ Examples:
   trimtab bake catalog v42 --for 30m --threshold latency=1.5x
   trimtab bake catalog v42 --plan plan.toml       the signals and the bake time of this file";
 
+const PLAN_HELP: &str = "Plan file, as for `rollout start`. A bake uses its bake time, signals and \
+    report_only setting. Flags override the file";
+
 #[derive(Debug, Args)]
+#[command(mut_arg("plan_file", |arg| arg.help(PLAN_HELP).help_heading(None)))]
 pub(crate) struct BakeArgs {
     /// Service name
     service: String,

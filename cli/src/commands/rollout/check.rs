@@ -20,9 +20,8 @@ use crate::output::rollout::{awaited_step, has_ended, release, service, share};
 #[derive(Debug, Args)]
 pub(super) struct CheckArgs {
     /// Shell command to run after each step passes. Exit code 0 continues the rollout, 75 retries
-    /// the command, 126 and 127 pause, and anything else rolls back. Its environment includes
-    /// TRIMTAB_ROLLOUT_ID, _SERVICES, _CANARIES, _CONTROLS, _SHARE, _STEP_START and _STEP_SECONDS.
-    /// Implies --wait
+    /// the command, 126 and 127 pause, and anything else rolls back. See
+    /// docs/guides/custom-checks.md
     #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new())]
     check: Option<String>,
 }

@@ -18,15 +18,12 @@ use crate::error::CliError;
 use crate::output::rollout::{has_ended, release};
 
 pub(super) const EXAMPLES: &str = "\
-The last step at or below 50% is the bake, which continues until there is enough evidence that the
-canary's error rate and latency are within tolerance. After the final step, the canary receives all
-traffic. Use --dry-run to list the signals that will be analyzed and their thresholds.
+Shifts traffic to GROUP in steps, and holds or rolls back if it's worse than the old release. The
+last step at or below 50% is the bake. Any other unfinished canary is rolled back first.
 
-Like `trimtab canary`, this rolls back another release's unfinished canary. A service's first deploy
-succeeds as not analyzed.
-
-Deploy jobs are safe to retry: if these canaries already have a rollout, the command joins it and
-leaves its plan unchanged. For exit codes, see `trimtab rollout wait --help`.
+The command waits for the outcome, and exits with code 0 if the rollout completes, 5 if it's rolled
+back, or 6 if it's held or paused. It's safe to retry: if the release already has a rollout, the
+command joins it and leaves its plan unchanged.
 
 Examples:
   trimtab rollout start catalog v42

@@ -30,7 +30,7 @@ const NO_LEADER: &str = "the reachable replicas have no leader";
 
 pub(super) const EXAMPLES: &str = "\
 Follows the service's latest rollout, continuing through leader elections and registry restarts.
-There is no timeout by default. Ctrl-C and --timeout only stop the wait, not the rollout.
+Ctrl-C only stops the wait, not the rollout.
 
 Exit codes:
   0  completed, and all callers use the new release

@@ -43,7 +43,7 @@ pub(crate) struct InstanceFlags {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Checks")]
 struct CheckFlags {
-    /// Health check that determines readiness (see below)
+    /// Health check that determines readiness: tcp, grpc, an HTTP /PATH or a URL
     #[arg(long, default_value = "tcp")]
     check: String,
 
@@ -72,7 +72,7 @@ struct CheckFlags {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Shutdown")]
 struct DrainFlags {
-    /// Maximum time to wait for callers and in-flight requests [default: --timeout or 10s, plus any
+    /// Maximum time to wait for callers and in-flight requests [default: --timeout, plus any
     /// explicit --drain-delay]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     drain_timeout: Option<Duration>,

@@ -31,6 +31,8 @@ Examples:
   trimtab snapshot save survivor.snap --endpoints 10.0.0.2:7070 --allow-stale
   trimtab snapshot save survivor.snap --data-dir /var/lib/trimtab";
 
+pub(super) const TIMEOUT_HELP: &str = "Timeout for starting the download [default: 10s]";
+
 /// Default timeout for finding a replica that has a quorum. Each attempt on a replica without a
 /// quorum takes 3 seconds.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);

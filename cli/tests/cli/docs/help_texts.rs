@@ -38,6 +38,7 @@ fn commands_in_help_texts_exist() {
         "Use `route` first.",
         "Then canary, shift,\nswitch and route refuse it.",
         "It is refused without --route.",
+        "Examples:\n  trimtab rules catalog\n\nOptions:\n  Implies --route",
     ] {
         let errors = names.errors(text);
         let is_found = matches!(&errors[..], [mistake] if mistake.contains("route"));
@@ -59,8 +60,10 @@ impl Names {
     }
 
     fn errors(&self, text: &str) -> Vec<String> {
-        let (prose, examples) = text.split_once("Examples:\n").unwrap_or((text, ""));
-        let prose = Vec::from_iter(prose.split_whitespace()).join(" ");
+        let (description, rest) = text.split_once("Examples:\n").unwrap_or((text, ""));
+        let (examples, options) = rest.split_once("\n\n").unwrap_or((rest, ""));
+        let prose = [description, options].map(str::split_whitespace);
+        let prose = Vec::from_iter(prose.into_iter().flatten()).join(" ");
         let mut words = Vec::from_iter(flags(&prose));
 
         // Two spaces separate an example from its comment.
