@@ -348,7 +348,7 @@ async fn requests_that_find_no_instance_count_as_errors() {
         |status| status.no_instance_requests == 600,
     )
     .await;
-    let alarm = "all 1200 requests to catalog failed; 600 couldn't reach any instance";
+    let alarm = "all 1200 requests to catalog failed; 600 couldn't reach any instance (last 10 s)";
     assert_eq!(alarms::text(&status.alarms), alarm);
 }
 

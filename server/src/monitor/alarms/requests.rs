@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use trimtab_load::findings::{Finding, FindingKind, FiringAlarm, Subject};
-use trimtab_load::load::Load;
+use trimtab_load::load::{LOAD_WINDOW, Load};
 use trimtab_load::rate::{is_within_noise, misses_share};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::{Alarm, AlarmKind};
@@ -23,11 +23,18 @@ const SHARE_TOLERANCE: f64 = 0.01;
 /// Converts an error rate or latency finding to an alarm. If the alarm suggests a rollback that
 /// wouldn't help, `rollback_advice` replaces the suggestion later.
 pub(crate) fn from_finding(service: &ServiceName, finding: Finding) -> Alarm {
+    // Findings from longer windows already say which period they cover.
+    let message = if finding.is_recent {
+        format!("{} (last {} s)", finding.message, LOAD_WINDOW.as_secs())
+    } else {
+        finding.message
+    };
+
     let group = finding.subject.group().or(finding.only_release.as_ref());
     let mut raised = Alarm {
         group: group.map(ToString::to_string).unwrap_or_default(),
         details: finding.details,
-        ..alarm(alarm_kind(finding.subject.kind()), finding.message)
+        ..alarm(alarm_kind(finding.subject.kind()), message)
     };
 
     if let Subject::Instance(_, id, _) = &finding.subject {

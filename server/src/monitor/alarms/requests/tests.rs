@@ -70,9 +70,9 @@ fn assert_failures(loads: [(&str, Load); 2], alarms: &[&str]) {
 
 #[test]
 fn alarm_reports_failing_release_and_error_rate() {
-    let alarm = "v44 has an error rate of 29.9% across 609 requests, compared with 0.0% for v41. \
-                 If v44 is the cause: trimtab rollback catalog v44";
-    let of_all = "15.1% of 1209 requests to catalog failed";
+    let alarm = "v44 has an error rate of 29.9% across 609 requests, compared with 0.0% for v41 \
+                 (last 10 s). If v44 is the cause: trimtab rollback catalog v44";
+    let of_all = "15.1% of 1209 requests to catalog failed (last 10 s)";
     assert_failures(
         [("v41", load(600, 0)), ("v44", load(609, 182))],
         &[alarm, of_all],
@@ -85,8 +85,8 @@ fn false_successes_neither_hide_failures_nor_blame_another_identity() {
     let (view, failing) = half_and_half([("v41", load(600, 300)), ("v44", load(600, 300))]);
     let (_, forged) = half_and_half([("v41", load(99_000, 0)), ("v44", load(99_000, 0))]);
     let reports = [("web", &failing), ("eve", &forged)];
-    let alarm = "50.0% of 1200 requests to catalog failed. web reported 600 of the 600 failed \
-                 requests";
+    let alarm = "50.0% of 1200 requests to catalog failed (last 10 s). web reported 600 of the \
+                 600 failed requests";
     assert_eq!(texts(alarms_of(&view, &observed(&reports))), [alarm]);
 
     let (_, canary) = half_and_half([("v41", load(1_500, 45)), ("v44", load(1_500, 450))]);
@@ -110,10 +110,10 @@ fn false_successes_neither_hide_failures_nor_blame_another_identity() {
 #[test]
 fn service_wide_errors_raise_an_alarm() {
     let both = [("v41", load(600, 600)), ("v44", load(600, 600))];
-    assert_failures(both, &["all 1200 requests to catalog failed"]);
-    let alarm = "all 600 requests to catalog failed; 600 couldn't reach any instance";
+    assert_failures(both, &["all 1200 requests to catalog failed (last 10 s)"]);
+    let alarm = "all 600 requests to catalog failed; 600 couldn't reach any instance (last 10 s)";
     assert_failures([("v41", load(0, 0)), ("", load(600, 600))], &[alarm]);
-    let alarm = "30.0% of 1200 requests to catalog failed";
+    let alarm = "30.0% of 1200 requests to catalog failed (last 10 s)";
     assert_failures([("v41", load(600, 180)), ("v44", load(600, 180))], &[alarm]);
     assert_failures([("v41", load(9, 9)), ("v44", load(0, 0))], &[]);
     assert_failures([("v41", load(600, 24)), ("v44", load(600, 24))], &[]);
@@ -136,7 +136,7 @@ fn only_release_is_not_rolled_back_without_evidence_about_its_switch() {
     let view = Catalog::with(&[("v44", 1)]).view();
     let group = GroupName::parse("v44").expect("valid");
     let loads = [(Some(group), load(600, 60))].into();
-    let alarm = "10.0% of 600 requests to catalog failed";
+    let alarm = "10.0% of 600 requests to catalog failed (last 10 s)";
     assert_eq!(texts(alarms_of(&view, &observed(&[("", &loads)]))), [alarm]);
 }
 
@@ -189,7 +189,7 @@ fn client_errors_count_only_in_comparison() {
     };
     assert_failures([("v41", rejected(400)), ("v44", rejected(420))], &[]);
     let alarm = "v44 has a non-success rate of 100.0% across 600 requests, compared with 10.0% for \
-                 v41. If v44 is the cause: trimtab rollback catalog v44";
+                 v41 (last 10 s). If v44 is the cause: trimtab rollback catalog v44";
     assert_failures([("v41", rejected(60)), ("v44", rejected(600))], &[alarm]);
 }
 
@@ -200,7 +200,8 @@ fn connection_failures_count_against_their_group() {
         ..Load::default()
     };
     let alarm = "v44 has an error rate of 100.0% across 300 requests, compared with 0.0% for v41; \
-                 300 couldn't reach v44. If v44 is the cause: trimtab rollback catalog v44";
+                 300 couldn't reach v44 (last 10 s). If v44 is the cause: trimtab rollback \
+                 catalog v44";
     assert_failures([("v41", load(600, 0)), ("v44", unreachable)], &[alarm]);
 }
 
@@ -247,11 +248,17 @@ fn with_failing_instances(failing: &[(&str, u64)], forged: &[(&str, u64)]) -> Ve
 
 #[test]
 fn faulty_instance_is_named_and_its_release_is_not() {
-    let alarm = "instance v44-1 accounts for 200 of the 201 failed requests to v44. The other \
-                 instances are healthier, so drain this one: trimtab instance drain catalog \
-                 v44-1";
+    let alarm = "instance v44-1 accounts for 200 of the 201 failed requests to v44 (last 10 s). \
+                 The other instances are healthier, so drain this one: trimtab instance drain \
+                 catalog v44-1";
     let alarms = with_failing_instances(&[("v44-1", 200), ("v44-2", 1)], &[]);
-    assert_eq!(alarms, [alarm, "16.8% of 1200 requests to catalog failed"]);
+    assert_eq!(
+        alarms,
+        [
+            alarm,
+            "16.8% of 1200 requests to catalog failed (last 10 s)"
+        ]
+    );
 }
 
 #[test]
@@ -337,7 +344,7 @@ fn redirects_count_only_in_place_of_successes() {
         ..load(600, 0)
     };
     let alarm = "v44 has a non-success rate of 50.0% across 600 requests, compared with 0.0% for \
-                 v41. If v44 is the cause: trimtab rollback catalog v44";
+                 v41 (last 10 s). If v44 is the cause: trimtab rollback catalog v44";
     assert_failures([("v41", load(600, 0)), ("v44", redirects)], &[alarm]);
     let not_found = Load {
         client_errors: 300,
