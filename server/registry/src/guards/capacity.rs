@@ -81,7 +81,8 @@ impl<'a> CapacityGuard<'a> {
             };
 
             match self.shortage(group, weight, min_ready) {
-                Some(shortage) if gains_weight && !force => {
+                Some(mut shortage) if gains_weight && !force => {
+                    shortage.can_lower_minimum &= is_covered_by_min_ready(request, group);
                     return Err(Rejection::TooFewReady(Box::new(shortage)));
                 }
                 Some(shortage) => warnings.push(shortage.to_string()),
@@ -144,6 +145,7 @@ impl<'a> CapacityGuard<'a> {
 
         TooFewReady {
             has_service_shrunk,
+            can_lower_minimum: tally.ready > 0,
             service: self.service.name().clone(),
             group: group.clone(),
             weight,
@@ -212,11 +214,16 @@ impl Service {
     }
 }
 
+/// Returns whether `min_ready` applies to `group`. In a canary request, it doesn't cover the other
+/// groups, which gain weight when a canary is reduced or replaced.
+fn is_covered_by_min_ready(request: &ServiceShift, group: &GroupName) -> bool {
+    !matches!(&request.target, Target::Canary { group: canary, .. } if canary != group)
+}
+
 /// Returns what `request` requires of a group that gains weight.
 fn requested_min_ready(request: &ServiceShift, group: &GroupName) -> MinReady {
     match (&request.target, request.min_ready) {
-        // The other groups can gain weight from a replaced canary, which `min_ready` doesn't cover.
-        (Target::Canary { group: canary, .. }, _) if canary != group => MinReady::Proportional,
+        _ if !is_covered_by_min_ready(request, group) => MinReady::Proportional,
         (_, Some(count)) => MinReady::Instances(count),
         // An even share is derived from the group's capacity, so one ready instance is enough.
         (

@@ -364,8 +364,9 @@ impl Rejection {
     /// Returns the request fields that can override this rejection. Any one of them is sufficient.
     pub fn overrides(&self) -> Vec<&str> {
         match self {
-            Self::TooFewReady(_) => vec!["min_ready", "force"],
-            Self::RuleWithoutInstance { .. }
+            Self::TooFewReady(shortage) if shortage.can_lower_minimum => vec!["min_ready", "force"],
+            Self::TooFewReady(_)
+            | Self::RuleWithoutInstance { .. }
             | Self::GroupHasWeight { only: true, .. }
             | Self::LastReady { .. }
             | Self::RollbackBlocked {

@@ -24,6 +24,8 @@ pub struct TooFewReady {
     pub needed: Requirement,
     /// Whether the releases that it would replace are no larger, so waiting is unlikely to help.
     pub has_service_shrunk: bool,
+    /// Whether a lower `min_ready` would allow the request.
+    pub can_lower_minimum: bool,
 }
 
 /// What a group needs in order to serve its share of traffic.
@@ -42,7 +44,7 @@ pub enum Requirement {
 
 impl TooFewReady {
     pub(super) fn advice(&self) -> &'static str {
-        if self.has_service_shrunk {
+        if self.has_service_shrunk && self.can_lower_minimum {
             "The old release has shrunk too. Start more instances or, if these can carry the load, \
              lower the minimum"
         } else {
