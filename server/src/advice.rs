@@ -57,7 +57,6 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
             ActionKind::PromoteAll,
             format!("rollout promote {name} {group} --all"),
         ),
-        Verb::Abort => (ActionKind::Abort, format!("rollout abort {name} {group}")),
         Verb::ListSources => (ActionKind::Command, "source list".to_owned()),
         Verb::AllowSource => (
             ActionKind::Command,

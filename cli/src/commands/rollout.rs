@@ -2,7 +2,7 @@
 //!
 //! Rollouts run on the registry's leader, so interrupting a command never stops one. [`start`] and
 //! [`update`] submit changes, [`wait`] polls for the outcome and maps it to an exit code, and
-//! [`screen`] renders the state. Only `--check` commands run locally (see [`check`]).
+//! [`verdict`] renders it. Only `--check` commands run locally (see [`check`]).
 
 use clap::{Args, Subcommand};
 use trimtab_proto::v1::RolloutAction;
@@ -20,6 +20,7 @@ mod screen;
 mod start;
 mod status;
 mod update;
+mod verdict;
 mod wait;
 
 pub(crate) const EXAMPLES: &str = "\

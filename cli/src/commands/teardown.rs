@@ -309,7 +309,7 @@ impl Retirement {
     /// Formats the success message, with instructions for any instances that Trimtab can't stop.
     fn success_text(&self, group: &str, elapsed: &str) -> String {
         if self.remaining.is_empty() {
-            format!("{group} was removed after {elapsed}")
+            format!("removed {group} after {elapsed}")
         } else if self.remaining.iter().any(is_eureka_instance) {
             format!(
                 "{group} stopped receiving new requests after {elapsed}. Its instances are still \
@@ -318,7 +318,7 @@ impl Retirement {
             )
         } else {
             format!(
-                "{group} is no longer receiving new requests and has {} in flight after \
+                "{group} stopped receiving new requests, with {} in flight after \
                  {elapsed}. Its Pods are still running. To delete them:{}",
                 format_count(self.in_flight),
                 delete_commands(&self.remaining)

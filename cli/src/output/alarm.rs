@@ -1,6 +1,6 @@
 //! Formats alarms for the terminal.
 
-use trimtab_proto::v1::{Alarm, Severity};
+use trimtab_proto::v1::{Alarm, AlarmKind, Severity};
 
 use crate::output::table::{BAD, NOTICE, PLAIN, with_command, wrapped};
 
@@ -24,7 +24,16 @@ pub(crate) fn text(indent: &str, alarm: &Alarm) -> String {
         }
     };
 
-    let mut text = wrapped(&label, style, &alarm.message) + &next_step;
+    // The name is how to find the alarm in the docs, metrics and webhooks.
+    let message = match alarm.kind() {
+        AlarmKind::Unspecified => alarm.message.clone(),
+        kind => {
+            let name = kind.as_str_name().trim_start_matches("ALARM_KIND_");
+            format!("{} [{}]", alarm.message, name.to_lowercase())
+        }
+    };
+
+    let mut text = wrapped(&label, style, &message) + &next_step;
     for detail in &alarm.details {
         text += &wrapped(&padding, PLAIN, &format!("{detail}."));
     }
@@ -45,6 +54,7 @@ mod tests {
     #[test]
     fn unbroken_command_comes_between_problem_and_details() {
         let alarm = Alarm {
+            kind: AlarmKind::ReleaseHighErrorRate.into(),
             message: "v44 has an error rate of 29.9%".into(),
             details: vec!["Affected services: cart".into()],
             advice: "If the errors started when v44 was deployed, roll it back".into(),
@@ -56,7 +66,7 @@ mod tests {
         };
         assert_eq!(
             anstream::adapter::strip_str(&text("", &alarm)).to_string(),
-            "alarm: v44 has an error rate of 29.9%\n\
+            "alarm: v44 has an error rate of 29.9% [release_high_error_rate]\n\
              \x20      If the errors started when v44 was deployed, roll it back:\n\
              \x20      trimtab rollback catalog v44\n\
              \x20      Affected services: cart.\n"

@@ -7,6 +7,8 @@ use trimtab_tls::roles::TRUST_DOMAIN;
 use crate::output::table::PLACEHOLDER;
 use trimtab_registry::text::Identity;
 
+pub(crate) use trimtab_registry::plural::format_count;
+
 /// The last second of the year 9999, as a Unix timestamp.
 const TIMESTAMP_SECONDS_MAX: u64 = 253_402_300_799;
 
@@ -81,19 +83,6 @@ fn short_identity(identity: &str) -> &str {
         .unwrap_or(identity)
 }
 
-/// Formats an integer with thousands separators, such as "1,204".
-pub(crate) fn format_count(number: u64) -> String {
-    let digits = number.to_string();
-    let mut out = String::with_capacity(digits.len() * 4 / 3);
-    for (position, digit) in digits.chars().enumerate() {
-        if position > 0 && (digits.len() - position).is_multiple_of(3) {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
-}
-
 /// Formats a request rate, such as "0.3/s" or "1,200/s".
 pub(crate) fn format_rate(per_second: f64) -> String {
     // The cutoff is 9.95 because anything higher would round to "10.0".
@@ -154,12 +143,6 @@ mod tests {
         );
         let other = "spiffe://corp/operator/ann";
         assert_eq!(author(other, "", ""), format!(" by {other}"));
-    }
-
-    #[test]
-    fn counts_have_commas() {
-        let shown = [0, 999, 1_000, 1_204, 1_234_567].map(format_count);
-        assert_eq!(shown, ["0", "999", "1,000", "1,204", "1,234,567"]);
     }
 
     #[test]

@@ -64,7 +64,7 @@ pub(crate) fn share(rollout: &Rollout) -> Option<Percent> {
     ))
 }
 
-/// Formats the rollout's state, such as "at 25%, next 50% in 18 s" or "HELD at 50%".
+/// Formats the rollout's state, such as "at 25%, next 50% in 18 s" or "held at 50%".
 pub(crate) fn state(rollout: &Rollout) -> String {
     let at = match share(rollout) {
         Some(share) => format!("at {share}"),
@@ -75,46 +75,39 @@ pub(crate) fn state(rollout: &Rollout) -> String {
     match rollout.state() {
         RolloutState::Starting => "waiting to start".to_owned(),
         RolloutState::Progressing => format_progress(rollout, &at),
-        RolloutState::Paused => format!("PAUSED {at}"),
-        RolloutState::Held => format!("HELD {at}"),
+        RolloutState::Paused => format!("paused {at}"),
+        RolloutState::Held => format!("held {at}"),
         RolloutState::Completed if rollout.cause() == RolloutCause::NoData => {
-            format!("COMPLETED after {elapsed}, but was NOT ANALYZED")
+            format!("completed after {elapsed}, but was not analyzed")
         }
-        RolloutState::Completed => format!("COMPLETED after {elapsed}"),
-        RolloutState::RolledBack => format!("ROLLED BACK after {elapsed} {at}"),
-        RolloutState::TakenOver => format!("TAKEN OVER after {elapsed} {at}"),
+        RolloutState::Completed => format!("completed after {elapsed}"),
+        RolloutState::RolledBack => format!("rolled back {at}, after {elapsed}"),
+        RolloutState::TakenOver => format!("taken over {at}, after {elapsed}"),
         RolloutState::Passed if rollout.cause() == RolloutCause::Operator => {
-            format!("PROMOTED after {elapsed} {at}")
+            format!("promoted {at}, after {elapsed}")
         }
-        RolloutState::Passed => format!("PASSED after {elapsed} {at}"),
-        RolloutState::NotAnalyzed => "was NOT ANALYZED".to_owned(),
+        RolloutState::Passed => format!("passed {at}, after {elapsed}"),
+        RolloutState::NotAnalyzed => "was not analyzed".to_owned(),
         RolloutState::Unspecified => format!("{at}, in a state unknown to this version of trimtab"),
     }
 }
 
 /// Formats the state of a progressing rollout. `at` describes its share, such as "at 25%".
 fn format_progress(rollout: &Rollout, at: &str) -> String {
-    let is_waiting = !rollout.message.is_empty();
-
-    if is_at_starting_share(rollout) {
-        if is_waiting {
-            return format!("baking {at}, NOT PASSED yet");
-        }
-        return match time_left(rollout) {
-            Duration::ZERO => format!("baking {at}"),
-            remaining => format!("baking {at}, {} left", format_seconds(remaining)),
-        };
-    }
-
     if let Some(share) = share(rollout)
         && let Some(basis_points) = rollout.stepped_back_from_basis_points
     {
         let previous_share = Percent::from_basis_points(basis_points);
-        format!("STEPPED BACK from {previous_share}, now at {share}")
-    } else if is_waiting {
-        format!("waiting {at}")
-    } else {
-        format!("{at}, {}", format_next_step(rollout))
+        return format!("stepped back from {previous_share} to {share}");
+    }
+
+    let is_waiting = !rollout.message.is_empty();
+    match (is_at_starting_share(rollout), time_left(rollout)) {
+        (true, _) if is_waiting => format!("baking {at}, can't pass yet"),
+        (true, Duration::ZERO) => format!("baking {at}"),
+        (true, left) => format!("baking {at}, {} left", format_seconds(left)),
+        (false, _) if is_waiting => format!("{at}, can't advance yet"),
+        (false, _) => format!("{at}, {}", format_next_step(rollout)),
     }
 }
 
@@ -142,7 +135,7 @@ fn time_left(rollout: &Rollout) -> Duration {
     needed.saturating_sub(rollout.step_elapsed().unwrap_or_default())
 }
 
-/// Formats the canaries and state, such as "v42 HELD at 50%". Service names are included only for
+/// Formats the canaries and state, such as "v42 held at 50%". Service names are included only for
 /// multi-service rollouts.
 pub(crate) fn summary(rollout: &Rollout) -> String {
     let canaries = match rollout.targets.as_slice() {
@@ -152,12 +145,17 @@ pub(crate) fn summary(rollout: &Rollout) -> String {
     format!("{canaries} {}", state(rollout))
 }
 
-/// Like [`summary`], followed by the cause or verdict if there is one.
+/// Like [`summary`], followed by the first sentence of the explanation if there is one.
 pub(crate) fn description(rollout: &Rollout) -> String {
-    match rollout.message.as_str() {
-        "" => summary(rollout),
-        message => format!("{}: {message}", summary(rollout)),
+    match sentences(rollout).next() {
+        Some(sentence) => format!("{}: {sentence}", summary(rollout)),
+        None => summary(rollout),
     }
+}
+
+/// Breaks the rollout's explanation into sentences for display. The first gives the main reason.
+pub(crate) fn sentences(rollout: &Rollout) -> impl Iterator<Item = &str> {
+    rollout.message.split_terminator(". ")
 }
 
 /// Formats the canaries as `trimtab rollout start` arguments, such as "cart=v17 catalog=v42".

@@ -30,7 +30,7 @@ async fn operator_allows_a_namespace_tears_down_its_group_and_removes_the_source
     assert_eq!(done.code, Some(0), "{}", done.stderr);
     let command = "kubectl delete deployment/catalog-v1 --namespace shop";
     assert!(done.stderr.contains(command), "{}", done.stderr);
-    assert!(!done.stderr.contains("was removed"), "{}", done.stderr);
+    assert!(!done.stderr.contains("removed "), "{}", done.stderr);
     assert_eq!(rejected().await, 0);
     let status = registry.json(&["status", "catalog"]);
     assert_eq!(status["groups"][0]["state"], "retiring");

@@ -29,5 +29,5 @@ fn teardown_waits_for_idle_period() {
     );
     let done = teardown(&["--idle-for=6s", "--wait"]);
     assert_eq!(done.code, Some(0), "{}", done.stderr);
-    assert!(done.stderr.contains("v1 was removed"), "{}", done.stderr);
+    assert!(done.stderr.contains("removed v1 after"), "{}", done.stderr);
 }

@@ -532,7 +532,7 @@ impl Analysis {
         findings: &mut Findings,
     ) {
         let assessments = self.assess_signals(context, interval);
-        let formatter = MessageFormatter::new(&context.rollout.plan, context.canary);
+        let formatter = MessageFormatter::new(context.rollout, context.canary);
         let service = || context.canary.service.clone();
 
         // Report crashes first, since any errors are probably a symptom of them.

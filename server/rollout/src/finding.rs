@@ -114,12 +114,11 @@ pub struct MethodError {
     pub method: String,
 }
 
-/// The canary's faults, and the rates that they were compared with.
+/// The canary's faults, and the rate that they were compared with.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rates {
     pub canary: Tally,
     pub control: Option<f64>,
-    pub threshold: f64,
 }
 
 /// Findings about latency, resource usage and other averages.

@@ -14,7 +14,7 @@ use trimtab_proto::v1::{Metric, MetricUnit};
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::plural::pluralize;
 use trimtab_registry::rejection;
-use trimtab_registry::rollout::{Canary, Plan};
+use trimtab_registry::rollout::{Canary, Plan, Rollout};
 
 use crate::finding::{Control, Finding, Service};
 use crate::sides::Sides;
@@ -30,18 +30,22 @@ pub(crate) struct MessageFormatter<'a> {
     service: &'a ServiceName,
     canary: &'a GroupName,
     control: String,
-    /// The service and its canary, such as "catalog v42".
+    /// The canary, such as "v42", or "catalog v42" if the rollout has several services.
     full_name: String,
 }
 
 impl<'a> MessageFormatter<'a> {
-    pub(crate) fn new(plan: &'a Plan, canary: &'a Canary) -> Self {
+    pub(crate) fn new(rollout: &'a Rollout, canary: &'a Canary) -> Self {
+        let full_name = match rollout.canaries.len() {
+            1 => canary.group.to_string(),
+            _ => format!("{} {}", canary.service, canary.group),
+        };
         Self {
-            plan,
+            plan: &rollout.plan,
             service: &canary.service,
             canary: &canary.group,
             control: canary.control_names(),
-            full_name: format!("{} {}", canary.service, canary.group),
+            full_name,
         }
     }
 
@@ -135,7 +139,7 @@ impl<'a> MessageFormatter<'a> {
             ),
             Service::OnlyCanaryFails(faults) => format!(
                 "at least {:.0} of {:.0} requests to {service} {canary} were unsuccessful, \
-                 compared with {:.0} of {:.0} for {}",
+                 against {:.0} of {:.0} for {}",
                 faults.canary.total,
                 faults.canary.requests,
                 faults.control.total,
@@ -157,12 +161,12 @@ impl<'a> MessageFormatter<'a> {
         } = self;
         match finding {
             Control::Unsuccessful(rates) => format!(
-                "{service} {control} has a non-success rate of {}, compared with {} for {canary}",
+                "{service} {control} has a non-success rate of {}, against {} for {canary}",
                 percent(rates.control),
                 percent(rates.canary),
             ),
             Control::Slow { latency_ms } => format!(
-                "{service} {control} has a mean latency of {}, compared with {} for {canary}",
+                "{service} {control} has a mean latency of {}, against {} for {canary}",
                 millis(latency_ms.control),
                 millis(latency_ms.canary),
             ),
@@ -189,7 +193,7 @@ impl<'a> MessageFormatter<'a> {
             _ => format!("{count} times"),
         });
         format!(
-            "{subject} of {} exited without draining {}, compared with {} for {}",
+            "{subject} of {} exited without draining {}, against {} for {}",
             self.full_name, times.canary, times.control, self.control
         )
     }
@@ -258,5 +262,6 @@ fn millis(value: f64) -> String {
 }
 
 fn percent(rate: f64) -> String {
-    format!("{:.2}%", 100.0 * rate)
+    let decimals = if rate < 0.1 { 2 } else { 1 };
+    format!("{:.decimals$}%", 100.0 * rate)
 }

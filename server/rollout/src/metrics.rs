@@ -100,11 +100,6 @@ impl Metrics {
         self.elapsed_intervals = 0;
     }
 
-    /// Returns whether any instance has a metrics endpoint.
-    pub(crate) fn has_endpoints(&self) -> bool {
-        !self.instances.is_empty()
-    }
-
     /// Selects the instances to scrape, keeping the previous selection where possible.
     pub(crate) fn select_targets(
         &mut self,

@@ -253,11 +253,6 @@ impl Signal {
             | Source::Queries => false,
         }
     }
-
-    /// Returns whether this signal relies on `--metrics`.
-    pub(crate) fn needs_metrics(&self) -> bool {
-        matches!(self.source, Source::Means(_, Schedule::AtEndOfBake))
-    }
 }
 
 #[cfg(test)]

@@ -418,9 +418,9 @@ for client in ("envoy", "grpcio"):
     )
     for name, release in {
         "no-requests": ("--fail 100%", 0, await_held, 5, "no traffic was reported"),
-        "few-requests": ("--fail 100%", 0.7, await_rolled_back, 10, "(threshold: "),
-        "fails-5-percent": ("--fail 5%", 20, await_rolled_back, 10, "(threshold: "),
-        "fails-3-percent": ("--fail 3%", 40, await_rolled_back, 10, "(threshold: "),
+        "few-requests": ("--fail 100%", 0.7, await_rolled_back, 10, "), against 0% for"),
+        "fails-5-percent": ("--fail 5%", 20, await_rolled_back, 10, "), against 0% for"),
+        "fails-3-percent": ("--fail 3%", 40, await_rolled_back, 10, "), against 0% for"),
         "800ms-longer": ("--slow 41", 40, *slow),
     }.items():
         CHECKS[f"xds-{name}-{client}"] = partial(bad_release, *release, client)

@@ -17,7 +17,7 @@ use super::screen::Screen;
 use super::{CART, CATALOG, FRONTEND};
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_count;
-use crate::output::rollout::{has_ended, share};
+use crate::output::rollout::{has_ended, sentences, share};
 
 /// Timeout for each expected event. Generous, because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -240,8 +240,7 @@ impl Scenario<'_> {
         })
         .await?;
 
-        // The verdict's first sentence gives the reason.
-        let reason = rollout.message.split(". ").next().unwrap_or_default();
+        let reason = sentences(&rollout).next().unwrap_or_default();
         let outcome = if rollout.state() == RolloutState::Completed {
             "passed canary analysis and now receives 100% of traffic".to_owned()
         } else {

@@ -145,7 +145,7 @@ fn no_checks_error(rollout: &Rollout) -> CliError {
         .hint(format!(
             "to wait without checks: trimtab rollout wait {release}"
         ))
-        .hint(format!("to roll back: trimtab rollout abort {release}"))
+        .hint(format!("to roll back: trimtab rollback {release}"))
 }
 
 // === impl Run ===

@@ -5,11 +5,11 @@ use std::io::{self, IsTerminal};
 use tokio::time::Instant;
 use trimtab_proto::v1::Rollout;
 
-use super::screen;
+use super::verdict;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::live::LiveRegion;
-use crate::output::rollout::description;
+use crate::output::rollout::{description, summary};
 use crate::output::{Output, heartbeat};
 
 /// Logs each change of step, state or cause to stderr. On a terminal, also draws a live status
@@ -17,7 +17,6 @@ use crate::output::{Output, heartbeat};
 #[derive(Debug)]
 pub(super) struct Progress {
     output: Output,
-    uses_tls: bool,
     /// The live status screen, or `None` for JSON or non-terminal output.
     live: Option<LiveRegion>,
     started_at: Instant,
@@ -32,7 +31,6 @@ impl Progress {
         let is_live = output.is_interactive() && io::stdout().is_terminal() && !output.is_json();
         Self {
             output,
-            uses_tls: context.uses_tls,
             live: is_live.then(LiveRegion::default),
             started_at: Instant::now(),
             last: None,
@@ -62,17 +60,15 @@ impl Progress {
             .last
             .as_ref()
             .is_none_or(|last| !is_same_position(last, &rollout));
-        let status = description(&rollout);
-        heartbeat::set_status(&status);
+        heartbeat::set_status(&summary(&rollout));
         if was_unavailable || has_changed {
-            self.log_line(&status)?;
+            self.log_line(&description(&rollout))?;
         }
 
         if let Some(live) = &mut self.live
             && !is_check_running
         {
-            let screen = screen::render(&rollout, self.uses_tls);
-            self.output.redraw(live, &screen)?;
+            self.output.redraw(live, &verdict::render(&rollout))?;
         }
 
         self.last = Some(rollout);

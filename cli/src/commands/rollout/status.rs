@@ -74,7 +74,7 @@ impl StatusReport {
         let (possibly_stale, text) = match self {
             Self::One(one) => (
                 one.possibly_stale,
-                screen::render_with_detail(one.rollout(), uses_tls, detail),
+                screen::render(one.rollout(), uses_tls, detail),
             ),
             Self::List(list) => (list.possibly_stale, render_list(&list.rollouts)),
         };

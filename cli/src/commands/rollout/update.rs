@@ -95,7 +95,7 @@ async fn send(
         .map_err(|cause| change::to_cli_error(cause, &options))?;
 
     output.result(&response, |response| {
-        let screen = screen::render_change(response.rollout(), response.dry_run, context.uses_tls);
+        let screen = screen::render_change(response.rollout(), response.dry_run);
         change::render_tables(&response.changes) + &screen
     })?;
     output.warnings(&response.warnings);

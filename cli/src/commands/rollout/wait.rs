@@ -14,14 +14,12 @@ use trimtab_proto::v1::{Rollout, RolloutState};
 
 use super::check::{CheckArgs, CheckRunner, Freshness};
 use super::progress::Progress;
-use super::{confirmation, screen};
+use super::{confirmation, verdict};
 use crate::actor::default_actor;
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_seconds;
-use crate::output::rollout::{
-    awaited_step, description, has_ended, is_bake, noun, release, summary,
-};
+use crate::output::rollout::{awaited_step, has_ended, is_bake, noun, release};
 use crate::signals::shutdown_requested;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -87,12 +85,8 @@ pub(super) async fn follow(
     rollout: &Rollout,
     check: Option<CheckRunner>,
 ) -> Result<(), CliError> {
-    // Without a terminal, the status screen isn't printed until the wait ends. Print the rollout's
-    // warnings now, while the user can still act on them.
-    if !context.output.is_interactive() {
-        for warning in &rollout.warnings {
-            context.output.warn(warning);
-        }
+    for warning in &rollout.warnings {
+        context.output.warn(warning);
     }
 
     let latest = wait_for_outcome(context, RolloutKey::Id(rollout.id), None, check).await?;
@@ -250,15 +244,15 @@ async fn report_outcome(context: &Context, rollout: &Rollout) -> Result<(), CliE
 
     // Only return a print error if the rollout succeeded. If the rollout failed, the exit code must
     // reflect that failure.
-    let (reason, label) = match rollout.state() {
+    let (reason, problem) = match rollout.state() {
         RolloutState::Completed => return confirm().await.and(print_result),
         RolloutState::RolledBack => {
             if let Err(unconfirmed) = confirm().await {
                 context.output.warn(unconfirmed.message());
             }
-            (ErrorReason::RolledBack, "not completed")
+            (ErrorReason::RolledBack, "did not succeed")
         }
-        RolloutState::TakenOver => (ErrorReason::RolledBack, "not completed"),
+        RolloutState::TakenOver => (ErrorReason::RolledBack, "did not succeed"),
         RolloutState::Passed | RolloutState::NotAnalyzed => return print_result,
         RolloutState::Held
         | RolloutState::Paused
@@ -266,7 +260,7 @@ async fn report_outcome(context: &Context, rollout: &Rollout) -> Result<(), CliE
         | RolloutState::Progressing
         | RolloutState::Unspecified => (ErrorReason::Held, "needs attention"),
     };
-    let message = format!("{label}: {}", summary(rollout));
+    let message = format!("the {} {problem}", noun(rollout));
     Err(CliError::new(reason, message))
 }
 
@@ -280,11 +274,7 @@ fn abandoned_error(reason: &str, progress: &Progress) -> CliError {
     };
 
     let message = match outage {
-        None => format!(
-            "{reason}; the {} is still running: {}",
-            noun(rollout),
-            description(rollout)
-        ),
+        None => format!("{reason}; the {} is still running", noun(rollout)),
         Some(outage) => format!("{reason}; the state shown may be stale: {outage}"),
     };
 
@@ -296,12 +286,10 @@ fn abandoned_error(reason: &str, progress: &Progress) -> CliError {
     } else {
         format!("trimtab rollout wait {release}")
     };
-    CliError::new(ErrorReason::Held, message)
-        .hint(format!("to keep waiting: {wait}"))
-        .hint(format!("to roll back: trimtab rollout abort {release}"))
+    CliError::new(ErrorReason::Held, message).hint(format!("to keep waiting: {wait}"))
 }
 
 fn print(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
-    let text = |_: &WaitReport<'_>| screen::render(rollout, context.uses_tls);
+    let text = |_: &WaitReport<'_>| verdict::render(rollout);
     context.output.result(&WaitReport { rollout }, text)
 }

@@ -13,7 +13,7 @@ use trimtab_registry::plural::pluralize;
 use super::{error_cell, rollout_line};
 use crate::output::format::{author, format_age, format_count, format_duration};
 use crate::output::instance::status_cell;
-use crate::output::rollout::{description, summary};
+use crate::output::rollout::summary;
 use crate::output::route::route_line;
 use crate::output::table::{
     BAD, Cell, DIM, GOOD, NOTICE, PLACEHOLDER, PLAIN, Table, with_command, wrapped,
@@ -65,8 +65,11 @@ fn render_header(status: &DescribeResponse) -> String {
         let is_waiting = rollout.state() == RolloutState::Progressing
             || (rollout.can_step_back
                 && !matches!(rollout.cause(), RolloutCause::None | RolloutCause::NoData));
-        let render = if is_waiting { description } else { summary };
-        text.push_str(&rollout_line("", rollout, &render(rollout)));
+        let mut line = summary(rollout);
+        if is_waiting && !rollout.message.is_empty() {
+            line.extend([": ", &rollout.message]);
+        }
+        text.push_str(&rollout_line("", rollout, &line));
     }
     text.push_str(&render_caller_summary(status));
     text.push_str(&alarm::list(&status.alarms));

@@ -53,9 +53,9 @@ fn status_explains_a_failing_release_and_offers_a_rollback() {
         status["rollout"]["message"].to_string().contains(reason)
     });
     let printed = releases.expect(0, "status catalog").stdout;
-    let expected = ["v2 COMPLETED", reason, "trimtab rollback catalog v2"];
+    let expected = ["v2 completed", reason, "trimtab rollback catalog v2"];
     assert_contains_in_order(&printed, &expected);
-    assert!(!printed.contains("passed"), "{printed}");
+    assert!(!printed.contains("no regression"), "{printed}");
 }
 
 #[test]
@@ -92,6 +92,7 @@ fn release_that_fails_after_completion_is_rolled_back() {
     assert_eq!(releases.weights("catalog"), only("v1"));
     let history = releases.json("history catalog").to_string();
     assert_contains_in_order(&history, &["stepped back: with v2 at 100%"]);
+    assert_eq!(history.matches(r#""kind":"rollback""#).count(), 1);
 
     // A manual rollback after the automatic one is a no-op, and must not suggest the dark v3.
     let repeated = releases.expect(0, "rollback catalog");

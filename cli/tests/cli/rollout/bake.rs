@@ -1,6 +1,7 @@
 //! Tests that `trimtab bake` acts on its verdict and uses the same exit codes as a rollout.
 
 use serde_json::json;
+use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 
 use super::caller::{Caller, Faults};
@@ -8,7 +9,7 @@ use super::{HELD, ROLLED_BACK, Releases, assert_contains_in_order, only};
 
 const CATALOG: &[&str] = &["catalog"];
 
-/// Bakes v2 at 20%, asserts the exit code and returns stdout.
+/// Bakes v2 at 20%, asserts the exit code, and returns its stdout followed by its status.
 #[track_caller]
 fn bake_with(faults: Faults, code: i32) -> String {
     let releases = Releases::new(CATALOG);
@@ -21,13 +22,19 @@ fn bake_with(faults: Faults, code: i32) -> String {
         _ => json!({"v1": 8_000, "v2": 2_000}),
     };
     assert_eq!(releases.weights("catalog"), weights);
-    done.stdout
+    done.stdout + &releases.expect(0, "rollout status catalog").stdout
 }
 
 #[test]
 fn healthy_release_passes() {
     let printed = bake_with(Faults::default(), 0);
-    assert_contains_in_order(&printed, &["catalog: v2 PASSED", "pass: error-rate"]);
+    let output = [
+        "catalog v2 passed at 20%",
+        "Not checked:",
+        "v2 has 20% of traffic",
+        "pass: error-rate",
+    ];
+    assert_contains_in_order(&printed, &output);
 }
 
 #[test]
@@ -36,7 +43,13 @@ fn failing_release_is_rolled_back() {
         failed_percent: 30,
         ..Faults::default()
     };
-    let output = ["error-rate fail", "trimtab teardown catalog v2"];
+    let output = [
+        "catalog v2 rolled back at 20%",
+        "v2 has an error rate of 30.0%",
+        "All traffic went back to v1",
+        "trimtab teardown catalog v2",
+        "error-rate fail",
+    ];
     assert_contains_in_order(&bake_with(faults, ROLLED_BACK), &output);
 }
 
@@ -85,6 +98,25 @@ fn failed_bake_blocks_teardown_even_without_alarm() {
     releases.expect(0, "switch catalog v2 --force");
     let rejected = releases.expect(1, "teardown catalog v1 --dry-run");
     assert_contains_in_order(&rejected.stderr, &["v2 didn't pass its latest bake"]);
+}
+
+#[test]
+fn held_bake_warns_against_rolling_back_to_a_shrunken_release() {
+    let releases = Releases::new(CATALOG);
+    let address = unused_address().to_string();
+    let old_machine = releases.registry.register("catalog", "v1", "old", &address);
+    releases.expect(0, "canary catalog v2 --share 50%");
+    old_machine.terminate();
+
+    let held = releases.expect(HELD, "bake catalog v2 --for 1s");
+    let timed_out = releases.expect(HELD, "bake catalog v2 --for 10m --restart --timeout 2s");
+    for done in [held, timed_out] {
+        let printed = done.stdout + &done.stderr;
+        let advice = ["v1 is too small to take all traffic", "Restore", "in steps"];
+        assert_contains_in_order(&printed, &advice);
+        assert!(!printed.contains("trimtab rollback"), "{printed}");
+        assert!(!printed.contains("rollout abort"), "{printed}");
+    }
 }
 
 #[test]

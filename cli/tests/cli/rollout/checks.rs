@@ -38,12 +38,10 @@ fn failed_check_rolls_back() {
         &start(),
         Some("[ $TRIMTAB_ROLLOUT_SHARE = 10% ] || { echo too few orders >&2; exit 3; }"),
     );
-    let printed = [
-        "ROLLED BACK",
-        "the check at 50% failed with exit status: 3",
-        "| too few orders",
-    ];
+    let printed = ["rolled back", "the check at 50% failed with exit status: 3"];
     assert_contains_in_order(&job.expect(ROLLED_BACK).stdout, &printed);
+    let status = releases.expect(0, "rollout status catalog").stdout;
+    assert_contains_in_order(&status, &["| too few orders"]);
     assert_eq!(releases.weights("catalog"), only("v1"));
 }
 
@@ -65,7 +63,7 @@ fn new_job_takes_over_check_from_exited_job() {
     let job = releases.job(&start(), Some(HANGING_CHECK));
     job.wait_for_stderr("trap-set");
     let watcher = releases.job("rollout wait catalog", None);
-    watcher.wait_for_stderr("PAUSED at 10%");
+    watcher.wait_for_stderr("paused at 10%");
     job.process.signal(Signal::TERM);
     assert_contains_in_order(
         &job.expect(HELD).stderr,
@@ -106,7 +104,7 @@ fn inconclusive_check_pauses_and_abandoned_check_raises_alarm() {
         ("sleep 60", "timed out after 3 s"),
     ] {
         let paused = releases.job(&start, Some(check)).expect(HELD);
-        assert_contains_in_order(&paused.stdout, &["PAUSED at 10%", reason]);
+        assert_contains_in_order(&paused.stdout, &["paused at 10%", reason]);
         releases.expect(0, "rollout resume catalog");
     }
     releases.registry.until(&["status", "catalog"], |status| {

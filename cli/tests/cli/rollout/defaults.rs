@@ -13,7 +13,10 @@ const CATALOG: &[&str] = &["catalog"];
 fn commands_wait_without_a_terminal() {
     let releases = Releases::new(CATALOG);
     let start = format!("rollout start catalog v2 {TIMED_PLAN}");
-    assert_contains_in_order(&releases.job(&start, None).expect(0).stdout, &["COMPLETED"]);
+    assert_contains_in_order(
+        &releases.job(&start, None).expect(0).stdout,
+        &["v2 completed"],
+    );
     assert_eq!(releases.weights("catalog"), only("v2"));
 
     let faults = Faults {

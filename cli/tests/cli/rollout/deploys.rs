@@ -43,8 +43,8 @@ fn script_needs_no_flags_after_a_canceled_job_or_a_rollback() {
 
     releases.deploy("canceled", 1);
     let output = releases.deploy("next", 5);
-    assert_contains_in_order(&output, &["was NOT ANALYZED", "was NOT ANALYZED"]);
-    assert!(!output.contains("PASSED"), "{output}");
+    assert_contains_in_order(&output, &["was not analyzed", "was not analyzed"]);
+    assert!(!output.contains("passed"), "{output}");
     releases.assert_only_running("next");
 
     releases.deploy("bad", 3);
@@ -58,7 +58,7 @@ fn rollout_without_a_control_or_traffic_is_not_analyzed() {
     let releases = Releases::new(&["catalog"]);
     for arguments in ["v1".to_owned(), format!("v2 {TIMED_PLAN}")] {
         let done = releases.expect(0, &format!("rollout start catalog {arguments} --wait"));
-        assert_contains_in_order(&done.stdout, &["was NOT ANALYZED"]);
+        assert_contains_in_order(&done.stdout, &["was not analyzed"]);
     }
     assert_eq!(
         releases.json("status catalog")["deploy"]["analysis"],

@@ -111,7 +111,7 @@ fn start_script(registry: &Registry, directory: &Path) -> Process {
 fn healthy_release_ships_and_the_old_one_is_torn_down() {
     let mut deploy = Deploy::start("");
     let output = deploy.expect(0, "v2");
-    assert_contains_in_order(&output, &["v2 PASSED", "v2 PASSED"]);
+    assert_contains_in_order(&output, &["v2 passed", "v2 passed"]);
 
     deploy.registry.until(&["resolve", "catalog"], |view| {
         let mut instances = view["instances"].as_array().unwrap().iter();
@@ -140,15 +140,15 @@ fn stale_job_changes_nothing() {
 #[test]
 fn failing_release_is_rolled_back() {
     let output = Deploy::start("--fail 20%").expect(ROLLED_BACK, "v1");
-    assert_contains_in_order(&output, &["error-rate fail"]);
-    assert!(!output.contains("v2 PASSED"), "{output}");
+    assert_contains_in_order(&output, &["v2 rolled back", "v2 has an error rate of"]);
+    assert!(!output.contains("v2 passed"), "{output}");
 }
 
 #[test]
 fn release_with_missing_field_is_rolled_back() {
     let output = Deploy::start("--no-title 100%").expect(ROLLED_BACK, "v1");
-    assert_contains_in_order(&output, &["responses fail"]);
-    assert!(!output.contains("v2 PASSED"), "{output}");
+    assert_contains_in_order(&output, &["v2 rolled back", "v2 is missing protobuf field"]);
+    assert!(!output.contains("v2 passed"), "{output}");
 }
 
 #[test]
@@ -166,9 +166,9 @@ fn release_that_gets_slow_after_the_switch_is_rolled_back() {
     assert_contains_in_order(
         &output,
         &[
-            "v2 PASSED",
-            "STEPPED BACK from 100%, now at 90%",
-            "ROLLED BACK",
+            "v2 passed",
+            "stepped back from 100% to 90%",
+            "v2 rolled back",
         ],
     );
 }

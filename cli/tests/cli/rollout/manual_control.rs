@@ -19,11 +19,13 @@ fn operator_pauses_resumes_promotes_and_aborts() {
         &["no rollouts"],
     );
 
-    let printed = ["catalog: v2 at 1%, next 5% in", "by ann: friday", "[1%]"];
-    assert_contains_in_order(&releases.expect(0, start).stdout, &printed);
+    let started = releases.expect(0, start).stdout;
+    assert_contains_in_order(&started, &["catalog v2 at 1%, next 5% in"]);
+    let status = releases.expect(0, "rollout status catalog").stdout;
+    assert_contains_in_order(&status, &["by ann: friday", "[1%]"]);
     releases.expect(0, "rollout pause catalog --actor bob --reason lunch");
     let paused = releases.expect(HELD, "rollout wait catalog");
-    assert_contains_in_order(&paused.stdout, &["PAUSED at 1%", "bob", "lunch", "resume"]);
+    assert_contains_in_order(&paused.stdout, &["paused at 1%", "bob", "lunch", "resume"]);
     let resumed = releases.json("rollout resume catalog");
     assert_eq!(resumed["rollout"]["state"], "progressing");
 
@@ -38,7 +40,7 @@ fn operator_pauses_resumes_promotes_and_aborts() {
     let aborted = releases.expect(0, "rollout abort catalog --actor bob");
     assert_contains_in_order(
         &aborted.stdout,
-        &["v2 5% 0%", "ROLLED BACK", "at 5%", "bob"],
+        &["v2 5% 0%", "rolled back", "at 5%", "bob"],
     );
     releases.expect(0, "rollout abort catalog");
     releases.expect_error(1, "replaced", promote);
@@ -52,7 +54,7 @@ fn operator_pauses_resumes_promotes_and_aborts() {
 fn pause_at_a_step_ends_the_wait() {
     let releases = Releases::new(&["catalog"]);
     let start = format!("rollout start catalog v2 {TIMED_PLAN} --pause-at 10% --wait");
-    assert_contains_in_order(&releases.expect(HELD, &start).stdout, &["PAUSED at 10%"]);
+    assert_contains_in_order(&releases.expect(HELD, &start).stdout, &["paused at 10%"]);
     releases.expect(0, "rollout resume catalog");
     releases.expect(0, "rollout wait catalog");
 }
@@ -98,9 +100,9 @@ fn second_start_joins_or_replaces() {
     second.wait_for_stderr("v3 at 1%");
     assert_eq!(releases.weights("catalog"), json!({"v1": 9_900, "v3": 100}));
     // The first job reports its own rollout's outcome, not the replacement's.
-    assert_contains_in_order(&first.expect(ROLLED_BACK).stdout, &["v2 ROLLED BACK"]);
+    assert_contains_in_order(&first.expect(ROLLED_BACK).stdout, &["v2 rolled back"]);
     let listed = releases.expect(0, "rollout status catalog --list").stdout;
-    assert_contains_in_order(&listed, &["catalog=v3 at 1%", "catalog=v2 ROLLED BACK"]);
+    assert_contains_in_order(&listed, &["catalog=v3 at 1%", "catalog=v2 rolled back"]);
 }
 
 #[test]
@@ -114,7 +116,7 @@ fn only_rollback_or_hotfix_can_change_weights_during_rollout() {
         "teardown catalog v1",
     ] {
         let rejected = releases.expect(1, &format!("{change} --force"));
-        assert_contains_in_order(&rejected.stderr, &["rollout promote", "rollout abort"]);
+        assert_contains_in_order(&rejected.stderr, &["rollout promote", "trimtab rollback"]);
     }
     releases.expect(0, "policy catalog --slow-start 10s");
     assert_eq!(releases.rollout()["state"], "progressing");
@@ -127,7 +129,8 @@ fn only_rollback_or_hotfix_can_change_weights_during_rollout() {
     releases.expect(0, "rollout start catalog v2 --redeploy");
     assert_contains_in_order(&releases.expect(0, "switch catalog v3").stderr, &ends);
     let ended = releases.expect(ROLLED_BACK, "rollout wait catalog");
-    assert_contains_in_order(&ended.stderr, &["not completed: v2 ROLLED BACK"]);
+    assert_contains_in_order(&ended.stdout, &["v2 rolled back", "v2 has no traffic"]);
+    assert_contains_in_order(&ended.stderr, &["the rollout did not succeed"]);
     assert_eq!(releases.weights("catalog"), only("v3"));
 }
 
@@ -137,7 +140,7 @@ fn abort_without_a_ready_control_needs_force() {
     releases.expect(0, "rollout start catalog v2");
     assert_eq!(releases.instances.remove(0).terminate(), Some(0));
     let printed = releases.expect(0, "rollout status catalog").stdout;
-    assert_contains_in_order(&printed, &["v1 cannot handle all traffic"]);
+    assert_contains_in_order(&printed, &["v1 is too small to take all traffic"]);
     releases.expect_error(3, "not_ready", "rollout abort catalog");
     releases.expect(0, "rollout abort catalog --force");
 }

@@ -19,12 +19,12 @@ fn healthy_release_is_shipped_and_can_still_be_aborted() {
     let shipped = releases.expect(0, start);
     let output = ["v2 at 10%", "v2 at 50%", "in effect on 1 of 1 callers"];
     assert_contains_in_order(&shipped.stderr, &output);
-    let printed = ["catalog: v2 COMPLETED", "[100%]", "pass: error-rate"];
+    let printed = ["catalog v2 completed", "Not checked:", "v2 has all traffic"];
     assert_contains_in_order(&shipped.stdout, &printed);
     let all = releases.expect(0, "rollout status catalog --all-signals");
     assert_contains_in_order(
         &all.stdout,
-        &["error-rate pass failed requests 0.00%", "p95"],
+        &["[100%]", "error-rate pass failed requests 0.00%", "p95"],
     );
     assert_contains_in_order(&shipped.stdout, &["trimtab teardown catalog v1"]);
     assert_eq!(releases.weights("catalog"), only("v2"));
@@ -49,12 +49,15 @@ fn errors_in_one_service_roll_back_all_services() {
     let start = "rollout start catalog=v2 cart=v3 --steps 10%,50% --step-time 1s --wait";
     let ended = releases.expect(ROLLED_BACK, start);
     let printed = [
-        "cart=v3 catalog=v2 ROLLED BACK",
-        "error-rate fail failed requests 30.00%",
+        "cart=v3 catalog=v2 rolled back",
+        "has an error rate of 30.0%",
+        "All traffic went back to cart v1, catalog v1",
         "trimtab teardown cart v3",
     ];
     assert_contains_in_order(&ended.stdout, &printed);
     assert_contains_in_order(&ended.stderr, &["in effect on"]);
+    let status = releases.expect(0, "rollout status cart").stdout;
+    assert_contains_in_order(&status, &["error-rate fail failed requests 30.00%"]);
     for service in services {
         assert_eq!(releases.weights(service), only("v1"));
     }
@@ -87,7 +90,7 @@ fn slow_release_fails_analysis_and_suggests_threshold() {
         });
     let printed = releases.expect(0, "rollout status catalog").stdout;
     let output = [
-        "catalog v2's mean latency is 820.0 ms",
+        "v2's mean latency is 820.0 ms",
         "--threshold",
         "latency fail mean 820 ms 20 ms 24 ms",
         "pass: error-rate",
@@ -143,7 +146,7 @@ fn alarm_on_control_or_only_release_does_not_recommend_rollback() {
     assert_eq!(alarm("high_error_rate")["severity"], "critical");
 
     let printed = releases.expect(0, "rollout status catalog").stdout;
-    assert_contains_in_order(&printed, &["rollback: may be harmful"]);
+    assert_contains_in_order(&printed, &["Rolling back may be harmful"]);
     for command in ["rollback catalog", "rollout abort catalog"] {
         let warned = releases.expect(0, &format!("{command} --dry-run")).stderr;
         assert_contains_in_order(
@@ -176,14 +179,19 @@ fn release_without_traffic_is_held_and_raises_alarm() {
     let releases = Releases::new(CATALOG);
     let start = "rollout start catalog v2 --steps 50% --step-time 1s --bake 1s --wait";
     let held = releases.expect(HELD, start);
-    let printed = ["v2 HELD at 50%", "rollout promote catalog", "rollout abort"];
+    let printed = [
+        "v2 held at 50%",
+        "rollout promote catalog",
+        "trimtab rollback",
+    ];
     assert_contains_in_order(&held.stdout, &printed);
-    assert_contains_in_order(&held.stdout, &["evidence: unknown"]);
+    let status = releases.expect(0, "rollout status catalog").stdout;
+    assert_contains_in_order(&status, &["evidence: unknown"]);
     assert_eq!(releases.rollout()["cause"], "analysis");
     let half = json!({"v1": 5_000, "v2": 5_000});
     assert_eq!(releases.weights("catalog"), half);
     for status in ["status --check", "status catalog --check"] {
-        let printed = ["rollout: v2 HELD at 50%", "trimtab rollout status catalog"];
+        let printed = ["rollout: v2 held at 50%", "trimtab rollout status catalog"];
         assert_contains_in_order(&releases.expect(7, status).stdout, &printed);
     }
 }

@@ -124,7 +124,7 @@ impl Registry {
         {
             let keeps_traffic = replaced.is_none() && service.weight(&canary.group) > 0;
             if keeps_traffic || live.canaries.len() > 1 {
-                let reason = format!("its {} is {}", live.noun(), live.state);
+                let reason = format!("its {} is {}", live.noun(), live.describe_state());
                 return Err(unfinished(&canary.group, reason, status));
             }
         }

@@ -223,7 +223,7 @@ impl Registry {
             let Some(service) = self.service_mut(&canary.service) else {
                 continue;
             };
-            let subject = format!("{} {}", canary.group, rollout.state);
+            let subject = format!("{} {}", canary.group, rollout.describe_state());
             let entry = service.record_change(at.revision(), ChangeKind::Rollout, subject, change);
             events.extend(entry.map(Event::RouteChanged));
         }

@@ -71,7 +71,7 @@ impl Registry {
             let rejection = DeployRejection::Baking {
                 service: name.clone(),
                 canary: canary.group.clone(),
-                state: rollout.state.to_string(),
+                state: rollout.describe_state(),
             };
             return Err(rejection.into());
         }

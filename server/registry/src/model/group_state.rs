@@ -9,7 +9,7 @@ pub enum GroupState {
     Dark,
     /// Currently has weight.
     Active,
-    /// Lost its traffic to a deployed release, and can take it back.
+    /// Lost its traffic to a deployed release, and regains it in a rollback.
     Standby,
     /// Lost its traffic in some other way, such as an emergency switch. The last local fallback.
     Withdrawn,

@@ -67,8 +67,6 @@ pub enum Verb {
     Promote,
     /// Promote the target group to 100%, skipping the remaining steps.
     PromoteAll,
-    /// Abort the target group's rollout and roll it back.
-    Abort,
     /// List the sources.
     ListSources,
     /// Allow the target namespace to provide instances of the service.

@@ -296,6 +296,16 @@ impl Rollout {
         if self.is_bake() { "bake" } else { "rollout" }
     }
 
+    /// Describes the state in a message. Unlike [`State`], this doesn't call a rollout that has
+    /// stepped back, or a bake, "progressing".
+    pub(crate) fn describe_state(&self) -> String {
+        match self.state {
+            State::Progressing if self.stepped_back_from.is_some() => "stepped back".to_owned(),
+            State::Progressing if self.is_bake() => "being analyzed".to_owned(),
+            state => state.to_string(),
+        }
+    }
+
     /// Returns the state to enter when a pause or hold ends.
     pub(crate) fn running_state(&self) -> State {
         match self.step {

@@ -1,7 +1,7 @@
 //! Messages about failed and unsuccessful requests.
 
 use trimtab_proto::requests::{Status, method};
-use trimtab_registry::plural::pluralize;
+use trimtab_registry::plural::{format_count, pluralize};
 
 use super::{MessageFormatter, format_exclusion, percent};
 use crate::finding::{Errors, MethodError, Rates};
@@ -26,7 +26,6 @@ impl MessageFormatter<'_> {
                     count,
                     rate,
                     control_rate,
-                    threshold,
                 } = format_rates(rates);
                 let when = if *is_last_minute {
                     " in the latest window"
@@ -34,8 +33,8 @@ impl MessageFormatter<'_> {
                     ""
                 };
                 format!(
-                    "{full_name} has {} of {rate} ({count} requests{when}), compared with \
-                     {control_rate} for {control} (threshold: {threshold})",
+                    "{full_name} has {} of {rate} ({count} requests{when}), against \
+                     {control_rate} for {control}",
                     fault.rate_phrase(),
                 )
             }
@@ -48,7 +47,6 @@ impl MessageFormatter<'_> {
                     count,
                     rate,
                     control_rate,
-                    threshold,
                 } = format_rates(rates);
                 let verb = match status {
                     Some(status) if *status < Status::ERROR => format!("returned {status} for"),
@@ -56,8 +54,8 @@ impl MessageFormatter<'_> {
                     None => "returned a non-success status for".to_owned(),
                 };
                 format!(
-                    "{full_name} {verb} {rate} of `{method}` requests ({count}), compared with \
-                     {control_rate} for {control} (threshold: {threshold})"
+                    "{full_name} {verb} {rate} of `{method}` requests ({count}), against \
+                     {control_rate} for {control}"
                 )
             }
             Errors::InInstance {
@@ -72,7 +70,7 @@ impl MessageFormatter<'_> {
                     zone => format!(" in zone {zone}"),
                 };
                 format!(
-                    "instance {instance} of {full_name}{zone} has {} of {}, compared with {} for \
+                    "instance {instance} of {full_name}{zone} has {} of {}, against {} for \
                      the other instances",
                     fault.rate_phrase(),
                     percent(*instance_rate),
@@ -84,7 +82,7 @@ impl MessageFormatter<'_> {
                     .iter()
                     .map(|MethodError { status, method }| match method.as_str() {
                         method::OTHER => status.clone(),
-                        method => format!("{status} for {method}"),
+                        method => format!("{status} from {method}"),
                     });
                 format!("most common: {}", Vec::from_iter(descriptions).join(", "))
             }
@@ -100,7 +98,7 @@ impl MessageFormatter<'_> {
             ),
             Errors::TopCaller(identity) => format!("top reporting caller: {identity}"),
             Errors::Elevated { fault, counts } => format!(
-                "{full_name} has {} of {} ({} requests), compared with {} for {control}",
+                "{full_name} has {} of {} ({} requests), against {} for {control}",
                 fault.rate_phrase(),
                 percent(counts.canary.mean().unwrap_or(0.0)),
                 format_tally(counts.canary),
@@ -150,7 +148,7 @@ impl MessageFormatter<'_> {
 
     fn format_error_rates(&self, rates: Sides<f64>) -> String {
         format!(
-            "{} has an error rate of {}, compared with {} for {}",
+            "{} has an error rate of {}, against {} for {}",
             self.full_name,
             percent(rates.canary),
             percent(rates.control),
@@ -164,7 +162,6 @@ struct FormattedRates {
     count: String,
     rate: String,
     control_rate: String,
-    threshold: String,
 }
 
 fn format_rates(rates: &Rates) -> FormattedRates {
@@ -177,10 +174,10 @@ fn format_rates(rates: &Rates) -> FormattedRates {
         count: format_tally(rates.canary),
         rate: percent(rates.canary.mean().unwrap_or(0.0)),
         control_rate,
-        threshold: percent(rates.threshold),
     }
 }
 
 fn format_tally(Tally { total, requests }: Tally) -> String {
-    format!("{total:.0} of {requests:.0}")
+    let [total, requests] = [total, requests].map(|count| format_count(count.round() as u64));
+    format!("{total} of {requests}")
 }

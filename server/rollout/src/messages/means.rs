@@ -11,7 +11,7 @@ impl MessageFormatter<'_> {
             Mean::ExceedsThreshold(quantity, metric) => {
                 let [canary, control, threshold] = format_values(metric);
                 format!(
-                    "{}'s {quantity} is {canary}, compared with {control} for {} (threshold: \
+                    "{}'s {quantity} is {canary}, against {control} for {} (threshold: \
                      {threshold})",
                     self.full_name, self.control,
                 )
@@ -50,7 +50,7 @@ impl MessageFormatter<'_> {
                 let peers = millis(*peer_ms);
                 join([
                     format!(
-                        "instance {instance} averages {latency}, compared with {peers} for the \
+                        "instance {instance} averages {latency}, against {peers} for the \
                          other instances"
                     ),
                     self.format_drain(instance),

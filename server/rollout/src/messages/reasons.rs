@@ -46,8 +46,8 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
             percent(*share)
         ),
         Clause::AwaitingRecovery(reason) => format!(
-            "the service has recovered, and the new release will get more traffic once this step \
-             passes. Earlier, {reason}"
+            "the new release won't get more traffic until the service stays healthy. Earlier, \
+             {reason}"
         ),
         Clause::Recovered => format!(
             "the new release regained traffic after the service was healthy for {settling_time}"
@@ -107,6 +107,6 @@ fn format_findings(rollout: &Rollout, service: &ServiceName, findings: &[Finding
         .iter()
         .find(|canary| canary.service == *service);
     canary
-        .map(|canary| MessageFormatter::new(&rollout.plan, canary).message(findings))
+        .map(|canary| MessageFormatter::new(rollout, canary).message(findings))
         .unwrap_or_default()
 }

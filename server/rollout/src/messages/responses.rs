@@ -32,7 +32,7 @@ impl MessageFormatter<'_> {
                 if let Some(missing) = missing {
                     let percent = missing.map(|rate| 100.0 * rate);
                     message += &format!(
-                        ": {:.0}% are affected, compared with {:.0}% for {control}",
+                        ": {:.0}% are affected, against {:.0}% for {control}",
                         percent.canary, percent.control
                     );
                 }
@@ -51,7 +51,7 @@ impl MessageFormatter<'_> {
                 peer_rate,
             } => format!(
                 "instance {instance} of {full_name} is missing features in {:.0}% of sampled \
-                 responses (such as {} in `{method}`), compared with {:.0}% for the other \
+                 responses (such as {} in `{method}`), against {:.0}% for the other \
                  instances",
                 100.0 * instance_rate,
                 describe_feature(feature),

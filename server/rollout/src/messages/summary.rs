@@ -1,15 +1,18 @@
 //! The summary shown when a rollout ships or a bake passes.
 
 use trimtab_proto::v1::{CanaryAnalysis, SignalResult, SignalVerdict};
-use trimtab_registry::plural::pluralize;
+use trimtab_registry::plural::{format_count, pluralize};
 use trimtab_registry::rollout::{Cause, Finding, IfNoData, Rollout};
 
+use super::join;
 use crate::analysis::Analysis;
 use crate::checkpoint::service_skip_reason;
 use crate::signals::options::signals_for;
-use crate::signals::{ERROR_RATE, RESPONSES, Signal};
+use crate::signals::{ERROR_RATE, RESPONSES};
 
-/// Lists the signals that every service passed during the bake, followed by any caveats.
+const NO_DATA: &str = "there was too little traffic data for a verdict";
+
+/// Gives the bake's verdict, followed by what wasn't checked and any warnings.
 pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> Finding {
     let bakes: Option<Vec<_>> = services
         .iter()
@@ -22,100 +25,59 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> F
         );
     };
 
-    let has_passed = |signal: &&Signal| {
-        signal_results(&bakes, signal.name).all(|result| result.verdict() == SignalVerdict::Pass)
-    };
-    let (passed, not_passed): (Vec<_>, Vec<_>) = signals_for(&rollout.plan).partition(has_passed);
-    let (ignored, remaining): (Vec<_>, Vec<_>) = not_passed
-        .into_iter()
-        .partition(|signal| signal.settings(&rollout.plan).is_ignored);
-
-    let has_analyzed_requests = passed
-        .iter()
-        .chain(&ignored)
-        .any(|signal| signal.name == ERROR_RATE);
-    let headline = if has_analyzed_requests {
-        format!("the canary passed {}", format_names(&passed))
+    let ignores_errors = signals_for(&rollout.plan)
+        .any(|signal| signal.name == ERROR_RATE && signal.settings(&rollout.plan).is_ignored);
+    let has_analyzed_requests = ignores_errors
+        || signal_results(&bakes, ERROR_RATE).all(|result| result.verdict() == SignalVerdict::Pass);
+    let (cause, verdict) = if has_analyzed_requests {
+        let requests = format_requests(bakes.iter().map(|bake| bake.canary_requests).sum());
+        let verdict = format!("canary analysis found no regression in {requests}");
+        (Cause::None, verdict)
     } else {
-        format!(
-            "traffic was NOT analyzed. Signals passed: {}",
-            format_names(&passed)
-        )
+        (Cause::NoData, NO_DATA.to_owned())
     };
-    let mut sentences = vec![headline];
-
-    let needs_baseline = rollout.is_bake() && rollout.plan.if_no_data == IfNoData::Hold;
-    if needs_baseline && !services.iter().all(Analysis::has_baseline) {
-        sentences.push(
-            "There is NO BASELINE yet, so a bake after the switch would be held. Bake again \
-             before switching"
-                .to_owned(),
-        );
-    }
+    let mut sentences = vec![verdict];
 
     // For low-traffic services, this message shows how uncertain the error rate is.
     for result in signal_results(&bakes, ERROR_RATE) {
         if result.verdict() == SignalVerdict::Pass && !result.message.is_empty() {
-            sentences.push(format!("During the bake, {}", result.message));
+            sentences.push(result.message.clone());
         }
+    }
+    sentences.push(describe_unchecked(rollout, &bakes));
+
+    let needs_baseline = rollout.is_bake() && rollout.plan.if_no_data == IfNoData::Hold;
+    if needs_baseline && !services.iter().all(Analysis::has_baseline) {
+        sentences.push("bake again before switching, because there is no baseline yet".to_owned());
     }
 
     let mut problems = services
         .iter()
         .map(|service| &service.verdict.control_problem);
     if let Some(problem) = problems.find(|problem| !problem.is_empty()) {
-        sentences.push(format!("Rolling back may be unsafe: {problem}"));
-    }
-
-    sentences.extend(describe_response_checks(&bakes));
-
-    let has_metrics = services
-        .iter()
-        .any(|service| service.metrics.has_endpoints());
-    let without_data: Vec<_> = remaining
-        .into_iter()
-        .filter(|signal| lacked_data(&bakes, signal))
-        .filter(|signal| has_metrics || !signal.needs_metrics())
-        .collect();
-
-    if !without_data.is_empty() {
-        sentences.push(format!("No data for {}", format_names(&without_data)));
-    }
-    if !ignored.is_empty() {
-        sentences.push(format!("Ignored: {}", format_names(&ignored)));
-    }
-    if !has_metrics {
-        sentences.push("To also compare CPU and memory, start instances with --metrics".to_owned());
+        sentences.push(format!("rolling back may be unsafe: {problem}"));
     }
 
     // Several services can produce the same sentence.
     sentences.dedup();
-    conclusion(has_analyzed_requests, &sentences)
+    Finding::new(cause, join(sentences))
 }
 
-/// Returns whether to list a signal under "No data", because at least one service skipped it.
-///
-/// The `responses` signal is never listed, since [`describe_response_checks`] covers it.
-fn lacked_data(bakes: &[&CanaryAnalysis], signal: &Signal) -> bool {
-    signal.name != RESPONSES
-        && signal_results(bakes, signal.name)
-            .any(|result| result.verdict() == SignalVerdict::Skipped)
-}
-
-/// Returns sentences that say what the `responses` signal did and didn't check.
-fn describe_response_checks(bakes: &[&CanaryAnalysis]) -> Vec<String> {
-    let mut sentences: Vec<String> = signal_results(bakes, RESPONSES)
-        .filter(|result| result.verdict() == SignalVerdict::Pass)
-        .map(|result| format!("During the bake, {}", result.message))
-        .collect();
-
-    let caveat = if sentences.is_empty() {
-        "Response content wasn't checked"
-    } else {
-        "Response values weren't checked"
-    };
-    sentences.push(caveat.to_owned());
-    sentences
+/// Lists the signals that were ignored, or that at least one service skipped for lack of data.
+fn describe_unchecked(rollout: &Rollout, bakes: &[&CanaryAnalysis]) -> String {
+    let mut names = Vec::new();
+    for signal in signals_for(&rollout.plan) {
+        let mut verdicts = signal_results(bakes, signal.name).map(SignalResult::verdict);
+        if signal.settings(&rollout.plan).is_ignored {
+            names.push(format!("{} (ignored)", signal.name));
+        } else if verdicts.any(|verdict| verdict == SignalVerdict::Skipped) {
+            names.push(signal.name.to_owned());
+        } else if signal.name == RESPONSES {
+            // This signal only checks which headers and fields are present.
+            names.push("response values".to_owned());
+        }
+    }
+    format!("not checked: {}", names.join(", "))
 }
 
 /// Returns every service's result for the named signal.
@@ -131,39 +93,22 @@ fn signal_results<'a>(
 
 /// Summarizes a bake that only compared the service with its baseline.
 pub(crate) fn describe_whole_service(services: &[Analysis]) -> Finding {
-    let sentences = services.iter().map(|Analysis { verdict, .. }| {
-        match (service_skip_reason(verdict), verdict.canary_requests) {
-            (Some(reason), _) => format!("traffic was NOT analyzed: {reason}"),
-            (None, 0) => "traffic was NOT analyzed because none was reported".to_owned(),
-            (None, requests) => format!(
-                "the service is within its baseline thresholds after {} to this release. To \
-                 compare the releases on every signal, bake at 50% or less",
-                pluralize(requests, "request")
-            ),
-        }
-    });
-
-    let has_analyzed_requests = services.iter().all(|Analysis { verdict, .. }| {
-        service_skip_reason(verdict).is_none() && verdict.canary_requests > 0
-    });
-    conclusion(has_analyzed_requests, &sentences.collect::<Vec<_>>())
-}
-
-fn conclusion(has_analyzed_requests: bool, sentences: &[String]) -> Finding {
-    let cause = if has_analyzed_requests {
-        Cause::None
-    } else {
-        Cause::NoData
-    };
-    Finding::new(cause, sentences.join(". "))
-}
-
-/// Formats signal names as a list, such as "error-rate, latency and response-size".
-fn format_names(signals: &[&Signal]) -> String {
-    let names: Vec<_> = signals.iter().map(|signal| signal.name).collect();
-    match names.split_last() {
-        None => "none".to_owned(),
-        Some((only, [])) => (*only).to_owned(),
-        Some((last, others)) => format!("{} and {last}", others.join(", ")),
+    let verdicts = || services.iter().map(|service| &service.verdict);
+    if let Some(reason) = verdicts().find_map(service_skip_reason) {
+        return Finding::new(Cause::NoData, format!("nothing was compared: {reason}"));
     }
+    if verdicts().any(|verdict| verdict.canary_requests == 0) {
+        return Finding::new(Cause::NoData, NO_DATA);
+    }
+
+    let requests = format_requests(verdicts().map(|verdict| verdict.canary_requests).sum());
+    let message = format!(
+        "the service is within its baseline thresholds after {requests}. Not checked: small \
+         regressions, which need a bake at 50% or less"
+    );
+    Finding::new(Cause::None, message)
+}
+
+fn format_requests(count: u64) -> String {
+    pluralize(format_count(count), "request")
 }

@@ -251,7 +251,7 @@ fn low_traffic_is_reported_before_the_switch() {
     );
     assert!(forecast.warnings[0].contains("--for 17m"), "{forecast:?}");
     assert_eq!(world.run_to_verdict(), "passed at 5000");
-    world.assert_message_contains("NO BASELINE");
+    world.assert_message_contains("Bake again before switching");
 }
 
 #[test]

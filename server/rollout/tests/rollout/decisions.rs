@@ -23,7 +23,11 @@ fn healthy_release_completes_in_15_minutes() {
     let times: Vec<u32> = (0..5).map(|_| world.run_to_next_stage()).collect();
     assert_eq!(times, [61, 61, 61, 601, 121]);
     assert_eq!(world.stage(), "completed at 9000");
-    world.assert_message_contains("the canary passed error-rate, success-rate, restarts, latency, in-flight, response-size, traffic and service. Response content wasn't checked. To also compare CPU");
+    assert_eq!(
+        world.message(),
+        "canary analysis found no regression in 30,000 requests. Not checked: responses, cpu, \
+         outbound-requests, resource-growth"
+    );
     assert_eq!(world.signal("traffic").metrics[0].canary, Some(30_000.0));
 }
 
@@ -185,7 +189,7 @@ fn ignored_signal_keeps_its_metrics_and_is_reported() {
         },
     );
     assert_eq!(world.run_to_verdict(), "completed at 9000");
-    world.assert_message_contains("Ignored: latency");
+    world.assert_message_contains("latency (ignored)");
     assert!(world.signal("latency").metrics[0].canary() > 29.0);
 }
 
@@ -208,7 +212,7 @@ fn rollout_without_traffic_is_held_unless_told_to_continue() {
         ..Plan::default()
     });
     assert_eq!(world.run_to_verdict(), "completed at 9000");
-    world.assert_message_contains("NOT analyzed");
+    world.assert_message_contains("too little traffic data for a verdict");
 }
 
 #[test]

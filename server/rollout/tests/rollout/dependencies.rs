@@ -1,6 +1,7 @@
 //! Tests for how rollouts handle failing dependencies and outbound requests.
 
 use trimtab_load::causes::AlarmSummary;
+use trimtab_proto::v1::SignalVerdict;
 use trimtab_registry::rollout::{Plan, State};
 use trimtab_rollout::finding::{Finding, Mean, Quantity};
 use trimtab_rollout::reason::Clause;
@@ -123,7 +124,8 @@ fn load_reports_feed_the_outbound_requests_signal() {
         world.assert_reason(finding!(Finding::Mean(Mean::ExceedsThreshold(quantity, _))
             if *quantity == expected));
     }
-    with_outgoing_requests(1, false, true).assert_message_contains("outbound-requests");
+    let signal = with_outgoing_requests(1, false, true).signal("outbound-requests");
+    assert_eq!(signal.verdict(), SignalVerdict::Pass);
 }
 
 #[test]

@@ -203,7 +203,7 @@ fn latency_is_skipped_when_open_streams_mask_it() {
         ..with(with_latency(200.0))
     };
     assert_eq!(world.run_to_verdict(), "completed at 9000");
-    world.assert_message_contains("No data for latency and response-size");
+    world.assert_message_contains("Not checked: responses, latency, response-size");
     assert!(world.signal("latency").message.contains("open streams"));
 }
 

@@ -1,6 +1,7 @@
 //! Matches the typed reason for a decision, so that tests don't depend on its wording.
 
 use trimtab_proto::requests::Status;
+use trimtab_proto::v1::SignalVerdict;
 use trimtab_rollout::finding::{Caveat, Control, Errors, Finding, Mean, Quantity};
 use trimtab_rollout::reason::{Clause, Reason};
 
@@ -41,6 +42,10 @@ pub(crate) enum Expected {
     StatusIn(&'static str, u16),
     /// The operator is advised to drain this instance.
     Drain(&'static str),
+    /// These signals passed the bake.
+    Passed(&'static [&'static str]),
+    /// This signal passed the bake, with a message that contains this text.
+    PassedWith(&'static str, &'static str),
     /// Part of a message that has no typed form, such as the summary of a shipped release.
     Text(&'static str),
 }
@@ -84,6 +89,14 @@ impl Expected {
                     instance.as_str() == id
                 }
                 _ => false,
+            }),
+            Self::Passed(names) => names
+                .iter()
+                .all(|name| Self::PassedWith(name, "").matches(summary)),
+            Self::PassedWith(name, text) => summary.bake.iter().any(|signal| {
+                signal.name == name
+                    && signal.verdict() == SignalVerdict::Pass
+                    && signal.message.contains(text)
             }),
             Self::Text(text) => summary.message.contains(text),
         }

@@ -9,7 +9,7 @@ use trimtab_registry::rollout::{IfNoData, Plan, State};
 use trimtab_rollout::finding::{Finding, Mean, NoData, Quantity, QueryError};
 use trimtab_rollout::{Queries, Query, QueryTarget, check_queries};
 
-use crate::findings::Expected::{self, Any, Has, Text};
+use crate::findings::Expected::{self, Any, Has, Passed};
 use crate::findings::finding;
 use crate::registry::Log;
 use crate::run::{Run, Summary};
@@ -58,14 +58,8 @@ fn assert_outcome(summary: &Summary, state: State, share: u32, expected: Expecte
 #[test]
 fn equal_values_pass_and_their_windows_do_not_overlap() {
     let (summary, requested) = run(true, |values| Ok(values.map(Some)));
-    assert_outcome(&summary, State::Completed, 100, Text("queries"));
-    assert!(
-        !summary
-            .message
-            .split(". ")
-            .any(|sentence| sentence.starts_with("No data for") && sentence.contains("queries")),
-        "{summary:?}"
-    );
+    assert_outcome(&summary, State::Completed, 100, Passed(&["queries"]));
+    assert!(!summary.message.contains("queries"), "{summary:?}");
     assert!(requested.len() >= 10);
     assert!(
         requested

@@ -18,14 +18,14 @@ use trimtab_rollout::check_options;
 use trimtab_rollout::finding::{Control, Errors, Finding, Response};
 use trimtab_rollout::reason::Clause;
 
-use crate::findings::Expected::{self, Any, Drain, Has, Text};
+use crate::findings::Expected::{self, Any, Drain, Has, PassedWith, Text};
 use crate::findings::{NO_ROLLBACK_TO_FAILING_CONTROL, all, clause, finding};
 use crate::registry::Log;
 use crate::releases::count;
 use crate::run::{Moment, Run, Summary};
 
-/// The summary only includes this text if the `responses` signal passed.
-const RESPONSES_PASSED: Expected = Text("checked the headers, cookies and media type");
+const RESPONSES_PASSED: Expected =
+    PassedWith("responses", "checked the headers, cookies and media type");
 
 const BASELINE: [&str; 5] = [
     "type json",
@@ -388,7 +388,7 @@ fn added_features_ship_and_the_summary_says_what_was_checked() {
     let summaries = check(
         &[],
         State::Completed,
-        Text("Response values weren't checked"),
+        Text("Not checked: response values"),
         |request| {
             request.features.extend(
                 ["field tax", "header link"]
@@ -397,11 +397,7 @@ fn added_features_ship_and_the_summary_says_what_was_checked() {
             );
         },
     );
-    assert!(
-        summaries[0]
-            .message
-            .contains("checked the headers, cookies and media type")
-    );
+    assert!(RESPONSES_PASSED.matches(&summaries[0]));
 }
 
 #[test]
@@ -409,7 +405,7 @@ fn release_that_begins_to_compress_is_shipped() {
     check(
         &[],
         State::Completed,
-        Text("No body fields were checked"),
+        PassedWith("responses", "No body fields were checked"),
         |request| {
             request.is_compressed = request.is_canary;
             request.row.sums.bytes /= if request.is_canary { 30 } else { 1 };
@@ -440,7 +436,7 @@ fn method_with_a_different_status_is_reported_as_unchecked() {
     check(
         &[],
         State::Completed,
-        Text("Responses to `GET /b` weren't checked"),
+        PassedWith("responses", "Responses to `GET /b` weren't checked"),
         |request| {
             if request.is_canary && request.method == "GET /b" {
                 request.row.status = Status::http(304);

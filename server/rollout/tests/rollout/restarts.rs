@@ -56,7 +56,7 @@ fn verdict_has_no_data_for_restarts_behind_a_sidecar() {
     let stage = world.run_to_verdict();
     assert!(stage.starts_with("completed"), "{stage}");
     assert_eq!(world.signal("restarts").verdict(), SignalVerdict::Skipped);
-    world.assert_message_contains("No data for restarts");
+    world.assert_message_contains("Not checked: responses, restarts");
 }
 
 #[test]

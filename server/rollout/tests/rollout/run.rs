@@ -6,12 +6,13 @@ use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals};
+use trimtab_proto::v1::SignalResult;
 use trimtab_registry::command::{Change, Command, MoveRollout, Target};
 use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::rollout::{Move, NotificationKind, Plan, Rollout, State};
 use trimtab_registry::timestamp::Timestamp;
-use trimtab_rollout::Analyzer;
 use trimtab_rollout::reason::Reason;
+use trimtab_rollout::{Analyzer, stored_checkpoint};
 
 use crate::registry::{Log, canary, switch_to};
 
@@ -48,6 +49,8 @@ pub(crate) struct Moment {
 pub(crate) struct Summary {
     pub(crate) state: State,
     pub(crate) message: String,
+    /// The signals' results in the bake, once it has ended.
+    pub(crate) bake: Vec<SignalResult>,
     /// The reason for the last move that had one.
     pub(crate) reason: Reason,
     /// The minute when the rollout entered its current state or, if it's held, when it was first
@@ -146,6 +149,7 @@ impl Run {
         let summary = Summary {
             state: rollout.state,
             message: String::new(),
+            bake: Vec::new(),
             reason: Reason::default(),
             minute: 0.0,
             shares: vec![rollout.share() / 100],
@@ -271,8 +275,11 @@ impl Run {
     /// Returns what the rollout has done so far.
     pub(crate) fn summary(&self) -> Summary {
         let rollout = self.log.rollout();
+        let services = stored_checkpoint(&rollout).services;
+        let bakes = services.into_iter().filter_map(|service| service.bake);
         Summary {
             message: rollout.finding.message.clone(),
+            bake: bakes.flat_map(|bake| bake.signals).collect(),
             notifications: rollout.notifications.iter().map(|each| each.kind).collect(),
             ..self.summary.clone()
         }

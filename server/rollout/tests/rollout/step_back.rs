@@ -48,7 +48,7 @@ fn shared_database_overload_holds_the_rollout_across_leader_changes() {
     // Once an operator promotes the rollout, it no longer steps back.
     world.log.update_rollout(Action::Promote);
     assert_eq!(world.run_to_verdict(), "completed at 9000");
-    world.assert_message_contains("No data for service");
+    world.assert_message_contains("resource-growth, service");
 }
 
 #[test]

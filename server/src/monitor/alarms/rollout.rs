@@ -46,7 +46,7 @@ fn held_alarm(rollout: &Rollout, canary: &Canary) -> Option<Alarm> {
         details: vec![format!("Reason: {}", rollout.finding.message)],
         group: group.to_string(),
         since: Some(convert::timestamp(rollout.changed_at)),
-        advice: "Review its signals, then promote or abort it".to_owned(),
+        advice: "Review its signals, then promote it or roll it back".to_owned(),
         action: action(Verb::RolloutStatus, service, ""),
         ..alarm(AlarmKind::RolloutHeld, message)
     })

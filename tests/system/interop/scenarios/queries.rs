@@ -109,7 +109,7 @@ pub(crate) fn run(_: &Installs, directory: &Path) {
     start("paid-orders");
     assert_verdict(
         SignalVerdict::Fail,
-        "v2's `paid-orders` query result is 0.000, compared with 0.100 for v1",
+        "v2's `paid-orders` query result is 0.000, against 0.100 for v1",
     );
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn empty_field(installs: &Installs, directory: &Path) {
     assert_eq!(state, i32::from(RolloutState::RolledBack), "{message}");
     let expected = "v2 is missing protobuf field 1 in `";
     assert!(message.contains(expected), "{message}");
-    let rates = "GetItem` responses: 100% are affected, compared with 0% for v1";
+    let rates = "GetItem` responses: 100% are affected, against 0% for v1";
     assert!(message.contains(rates), "{message}");
 }
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 use anstyle::Style;
 use trimtab_admin::percent::Percent;
 use trimtab_proto::v1::{
-    Metric, MetricUnit, Rollout, RolloutTarget, SignalResult, SignalRule, SignalVerdict,
+    Metric, MetricUnit, Rollout, RolloutCause, RolloutTarget, SignalResult, SignalRule,
+    SignalVerdict,
 };
 
 use crate::output::format::{format_count, format_duration};
@@ -39,7 +40,7 @@ pub(in crate::commands::rollout) fn render_rules(signals: &[SignalRule]) -> Stri
 /// Which signals to show metric values for.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(in crate::commands::rollout) enum Detail {
-    /// Only failing and inconclusive signals.
+    /// Only failing signals or, if there are none, inconclusive ones.
     Relevant,
     All,
 }
@@ -49,12 +50,15 @@ pub(super) fn render(rollout: &Rollout, target: &RolloutTarget, detail: Detail) 
     let Some(analysis) = &target.analysis else {
         return String::new();
     };
-    let (shown, collapsed): (Vec<_>, Vec<_>) = analysis.signals.iter().partition(|signal| {
-        let is_settled = matches!(
-            signal.verdict(),
-            SignalVerdict::Pass | SignalVerdict::Skipped
-        );
-        detail == Detail::All || !is_settled
+    let signals = || analysis.signals.iter();
+    let has_failure = signals().any(|signal| signal.verdict() == SignalVerdict::Fail);
+    let (shown, collapsed): (Vec<_>, Vec<_>) = signals().partition(|signal| {
+        let is_relevant = match signal.verdict() {
+            SignalVerdict::Pass | SignalVerdict::Skipped => false,
+            SignalVerdict::Inconclusive => !has_failure,
+            SignalVerdict::Fail | SignalVerdict::Unspecified => true,
+        };
+        detail == Detail::All || is_relevant
     });
     let (service_signals, release_signals): (Vec<_>, Vec<_>) = shown
         .iter()
@@ -88,8 +92,12 @@ pub(super) fn render(rollout: &Rollout, target: &RolloutTarget, detail: Detail) 
     }
     text += &render_explanations(&shown, &rollout.message);
 
-    text += &render_signal_names(&collapsed, SignalVerdict::Pass, "pass:", GOOD);
-    text + &render_signal_names(&collapsed, SignalVerdict::Skipped, "skipped:", DIM)
+    text += &render_signal_names(&collapsed, SignalVerdict::Inconclusive);
+    // Without traffic, a signal passes only because it has seen nothing.
+    if rollout.cause() != RolloutCause::NoData {
+        text += &render_signal_names(&collapsed, SignalVerdict::Pass);
+    }
+    text + &render_signal_names(&collapsed, SignalVerdict::Skipped)
 }
 
 /// Renders one row per metric, or nothing if `signals` is empty. `headings` label the two compared
@@ -102,7 +110,7 @@ fn render_table(signals: &[&SignalResult], step: &str, headings: &[String; 2]) -
     let [value, compared] = headings.each_ref().map(|heading| format!(">{heading}"));
     let mut table = Table::new(&["SIGNAL", "VERDICT", step, &value, &compared, ">THRESHOLD"]);
     for signal in signals {
-        let (verdict, style) = verdict_label(signal);
+        let (verdict, style) = verdict_label(signal.verdict());
         let mut metrics = signal.metrics.iter().map(metric_cells);
 
         // Only a signal's first row shows its name and verdict.
@@ -141,19 +149,14 @@ fn render_explanations(signals: &[&SignalResult], headline: &str) -> String {
     paragraphs
         .iter()
         .map(|(names, signal)| {
-            let (_, style) = verdict_label(signal);
+            let (_, style) = verdict_label(signal.verdict());
             wrapped(&format!("{names}:"), style, &signal.message)
         })
         .collect()
 }
 
 /// Lists the signals with the given verdict, or returns an empty string if there are none.
-fn render_signal_names(
-    signals: &[&SignalResult],
-    verdict: SignalVerdict,
-    label: &str,
-    style: Style,
-) -> String {
+fn render_signal_names(signals: &[&SignalResult], verdict: SignalVerdict) -> String {
     let names: Vec<&str> = signals
         .iter()
         .filter(|signal| signal.verdict() == verdict)
@@ -162,11 +165,12 @@ fn render_signal_names(
     if names.is_empty() {
         return String::new();
     }
-    wrapped(label, style, &names.join(", "))
+    let (label, style) = verdict_label(verdict);
+    wrapped(&format!("{label}:"), style, &names.join(", "))
 }
 
-fn verdict_label(signal: &SignalResult) -> (&'static str, Style) {
-    match signal.verdict() {
+fn verdict_label(verdict: SignalVerdict) -> (&'static str, Style) {
+    match verdict {
         SignalVerdict::Pass => ("pass", GOOD),
         SignalVerdict::Inconclusive => ("inconclusive", NOTICE),
         SignalVerdict::Fail => ("fail", BAD),

@@ -89,7 +89,7 @@ impl RolloutRejection {
         match self {
             Self::Live { service, canary } => vec![
                 step("To advance to the next step", Verb::Promote, service).target(canary),
-                step("To roll back", Verb::Abort, service).target(canary),
+                step("To roll back", Verb::Rollback, service).target(canary),
             ],
             Self::RaisesCanary { service, canary } => vec![roll_back(service, canary)],
             Self::OtherCanary {

@@ -51,7 +51,6 @@ impl Counts {
         let rates = Rates {
             canary: totals.canary.all,
             control: totals.control.mean(),
-            threshold: totals.threshold().unwrap_or(0.0),
         };
 
         let mut findings = Vec::new();

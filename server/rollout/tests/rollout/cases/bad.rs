@@ -160,7 +160,7 @@ pub(crate) static CASES: &[Case] = &[
     },
     Case {
         monitored_until: 60.0,
-        ..case("ships, and is then ten times as slow", RolledBack(35.0), Text("s v2's mean latency"), |request| {
+        ..case("ships, and is then ten times as slow", RolledBack(35.0), Text("v2's mean latency"), |request| {
             let is_slow = request.at.shipped_for > Some(2.0);
             request.slow_if(request.is_canary && is_slow, 10.0);
             // The control cold-starts, because `earlier_requests` resets while it's idle.

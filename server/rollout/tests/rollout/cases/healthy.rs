@@ -7,10 +7,10 @@ use trimtab_rollout::finding::{Errors, Finding};
 
 use super::Verdict::{Held, Shipped};
 use super::{Case, MEDIAN_MS, case, with_user};
-use crate::findings::Expected::{self, Any, Drain, Has, Text};
+use crate::findings::Expected::{self, Any, Drain, Has, Passed, Text};
 use crate::findings::finding;
 
-const PASSED: Expected = Text("the canary passed error-rate, success-rate, restarts, latency");
+const PASSED: Expected = Passed(&["error-rate", "success-rate", "restarts", "latency"]);
 const FIRST_INSTANCE_FAILS: Expected = Has(
     finding!(Finding::Errors(Errors::InInstance { fault: Fault::Failure, instance, zone, .. })
         if instance.as_str() == "v2-0" && zone == "z0"),
@@ -123,7 +123,7 @@ pub(crate) static CASES: &[Case] = &[
     }),
     Case {
         extra_check: |summary| !summary.notifications.contains(&SteppedBack),
-        ..case("the control has a few long exports in the first step", Shipped, Text("the canary passed error-rate"), |request| {
+        ..case("the control has a few long exports in the first step", Shipped, Passed(&["error-rate"]), |request| {
             if (0.2..0.3).contains(&request.at.minute) && request.assign_rare_method(0.04) {
                 request.ms = 120_000.0;
             }
@@ -140,7 +140,7 @@ pub(crate) static CASES: &[Case] = &[
     Case {
         seconds_before: 20,
         extra_check: |summary| !summary.notifications.contains(&SteppedBack),
-        ..case("has long polls, and started 20 s ago", Shipped, Text("the canary passed error-rate"), |request| {
+        ..case("has long polls, and started 20 s ago", Shipped, Passed(&["error-rate"]), |request| {
             // The first polls complete 25 s after the service starts.
             if request.assign_rare_method(0.02 * f64::from(request.at.minute > 0.0)) {
                 request.ms = 25_000.0;

@@ -34,7 +34,7 @@ pub(super) fn suggested_command(step: &NextStep) -> Option<Command> {
     let name = step.target.as_str();
     match step.verb {
         _ if name.is_empty() => None,
-        Verb::Rollback | Verb::Abort => Some(rollback(Some(name))),
+        Verb::Rollback => Some(rollback(Some(name))),
         Verb::Switch => Some(shift(switch_to(name), false)),
         Verb::Redeploy => Some(shift(switch_to(name), true)),
         _ => None,
