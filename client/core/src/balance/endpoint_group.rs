@@ -31,18 +31,11 @@ const LATENCY_TOLERANCE: f64 = 2.0;
 /// The largest difference in in-flight requests that counts as a close call.
 const CLOSE_CALL_REQUESTS: f64 = 3.0;
 
-/// How far an endpoint's error rate may exceed its peer's before its share is capped.
+/// How far an endpoint's error rate may exceed its peer's before it counts against it.
 const ERROR_TOLERANCE: f64 = 0.05;
-
-/// How far an endpoint's error rate must exceed its peer's for its lower latency to be ignored.
-/// Below this, latency is what keeps the peer from being overloaded.
-const MOSTLY_ERRORS: f64 = 0.6;
 
 /// How steeply errors count against an endpoint. An error rate 10 points above its peer's doubles
 /// its cost, and 50 points multiplies it by 64.
-///
-/// The penalty is finite so that an overloaded peer can still lose the comparison. Otherwise, one
-/// instance shedding load would push the others over their limits.
 const ERROR_EXPONENT: i32 = 6;
 
 /// Sentinel for a hash table entry whose endpoint isn't currently in rotation.
@@ -284,15 +277,22 @@ fn less_loaded<'a, T>(
     if excess_errors > ERROR_TOLERANCE {
         return first;
     }
-    let error_factor = (1.0 + excess_errors).powi(ERROR_EXPONENT);
+
+    // The one with fewer errors takes extra traffic until it starts to queue. Beyond that, its
+    // requests would time out too, and more would be lost than with round robin.
+    let should_divert =
+        excess_errors < -ERROR_TOLERANCE && second.stats.latency().accepts_extra_traffic(now);
+    let error_factor = if should_divert {
+        (1.0 + excess_errors).powi(ERROR_EXPONENT)
+    } else {
+        1.0
+    };
 
     let latency = |endpoint: &GroupEndpoint<T>| endpoint.stats.expected_latency(now);
     let latency_ratio = match (latency(first), latency(second)) {
-        // If `first` mostly returns errors, they may be the only reason that it's faster.
-        (Some(first), Some(second)) if excess_errors < -MOSTLY_ERRORS => {
-            (second.as_secs_f64() / first.as_secs_f64()).min(1.0)
-        }
-        (Some(first), Some(second)) => second.as_secs_f64() / first.as_secs_f64(),
+        // Errors may be the only reason that `first` is faster.
+        (Some(first), Some(second)) if should_divert => second.div_duration_f64(first).min(1.0),
+        (Some(first), Some(second)) => second.div_duration_f64(first),
         _ => 1.0,
     };
     let is_similar = (1.0 / LATENCY_TOLERANCE..=LATENCY_TOLERANCE).contains(&latency_ratio);

@@ -55,8 +55,9 @@ impl ErrorRate {
 
     /// Returns how much higher this rate is than `other`, from -1 to 1.
     ///
-    /// The difference decays with the time since the worse endpoint's last request, so that one
-    /// that's being avoided is eventually tried again.
+    /// If `other` is worse, the difference decays with the time since its last request, so that it
+    /// eventually gets its turn again. If this one is worse, only a success can clear its record,
+    /// or a low-traffic caller would forget its errors and remember how fast they were.
     pub(crate) fn excess_over(&self, other: &Self, now: Instant) -> f64 {
         if !self.has_errors.load(Ordering::Relaxed) && !other.has_errors.load(Ordering::Relaxed) {
             return 0.0;
@@ -66,9 +67,9 @@ impl ErrorRate {
         let this = *self.lock();
         let other = *other.lock();
         if this.rate >= other.rate {
-            this.excess_over(other, now)
+            this.excess_over(other)
         } else {
-            -other.excess_over(this, now)
+            -other.excess_over(this) * decay(other.updated_at.unwrap_or(now), now)
         }
     }
 
@@ -80,7 +81,7 @@ impl ErrorRate {
 // === impl Average ===
 
 impl Average {
-    fn excess_over(self, lower: Self, now: Instant) -> f64 {
+    fn excess_over(self, lower: Self) -> f64 {
         // An endpoint that has yet to respond may just be slow.
         if lower.samples == 0.0 {
             return 0.0;
@@ -90,9 +91,7 @@ impl Average {
         // rate is based on few requests. The margin for that vanishes as the gap nears 100%.
         let gap = self.rate - lower.rate;
         let margin = lower.rate * (1.0 - self.rate) + CHANCE_ERRORS / lower.samples * (1.0 - gap);
-        let excess = (gap - margin).max(0.0);
-        self.updated_at
-            .map_or(0.0, |updated_at| excess * decay(updated_at, now))
+        (gap - margin).max(0.0)
     }
 }
 
@@ -131,7 +130,7 @@ mod tests {
 
         for _ in 0..4 {
             now += Duration::from_secs(5);
-            assert!(recovered.excess_over(&healthy, now) < 0.4);
+            assert!(healthy.excess_over(&recovered, now) > -0.4);
             recovered.record(now, false);
         }
         assert!(recovered.excess_over(&healthy, now) < 0.05);

@@ -6,6 +6,15 @@ use std::time::{Duration, Instant};
 /// Time constant of the moving average. A sample loses about two thirds of its weight in this time.
 const DECAY: Duration = Duration::from_secs(5);
 
+/// An endpoint is queueing if a response takes this many times its baseline.
+const QUEUEING_FACTOR: f64 = 4.0;
+
+/// How many responses an average needs before it can serve as a baseline.
+const BASELINE_SAMPLES_MIN: u32 = 10;
+
+/// How long a baseline is kept after its last use.
+const BASELINE_RETENTION: Duration = Duration::from_secs(30);
+
 /// An exponentially weighted moving average (EWMA) of an endpoint's latency, decayed by time.
 ///
 /// This is deliberately not a peak EWMA, which jumps on a single slow response. At low request
@@ -18,6 +27,15 @@ struct Average {
     seconds: f64,
     samples: u32,
     updated_at: Instant,
+    latest_seconds: f64,
+    baseline: Option<Baseline>,
+}
+
+/// The average from before an endpoint began taking another's traffic.
+#[derive(Debug, Clone, Copy)]
+struct Baseline {
+    seconds: f64,
+    expires_at: Instant,
 }
 
 impl LatencyAverage {
@@ -29,7 +47,10 @@ impl LatencyAverage {
             seconds: latency,
             samples: 0,
             updated_at: now,
+            latest_seconds: latency,
+            baseline: None,
         });
+        average.latest_seconds = latency;
         average.samples = average.samples.saturating_add(1);
 
         // Give the new sample more weight the longer it has been since the previous one. The nth
@@ -62,6 +83,31 @@ impl LatencyAverage {
         Some(Duration::from_secs_f64(
             average.seconds * decay(average.updated_at, now),
         ))
+    }
+
+    /// Offers the endpoint extra traffic, and returns `false` if it has begun to queue requests.
+    ///
+    /// The first offer saves the average as a baseline, which stays fixed while offers continue.
+    /// It's compared with the latest response, because the average lags a growing queue by seconds.
+    pub(crate) fn accepts_extra_traffic(&self, now: Instant) -> bool {
+        let mut guard = self.lock();
+        let Some(average) = guard.as_mut() else {
+            return true;
+        };
+        if average.samples < BASELINE_SAMPLES_MIN {
+            return true;
+        }
+
+        let seconds = match average.baseline {
+            Some(baseline) if now < baseline.expires_at => baseline.seconds,
+            _ => average.seconds,
+        };
+        average.baseline = Some(Baseline {
+            seconds,
+            expires_at: now + BASELINE_RETENTION,
+        });
+
+        average.latest_seconds <= seconds * QUEUEING_FACTOR
     }
 
     pub(crate) fn reset(&self) {
@@ -110,6 +156,25 @@ mod tests {
         assert_eq!(latency.get(), Some(ms(100)));
         let decayed = latency.get_decayed(started + DECAY).unwrap();
         assert!(decayed > ms(36) && decayed < ms(37), "{decayed:?}");
+    }
+
+    #[test]
+    fn baseline_is_fixed_while_extra_traffic_is_offered() {
+        let (latency, started) = (LatencyAverage::default(), Instant::now());
+        let respond = |seconds: std::ops::Range<u64>, latency_ms| {
+            let accepted = seconds.filter(|second| {
+                let now = started + Duration::from_secs(*second);
+                latency.record(now, ms(latency_ms));
+                latency.accepts_extra_traffic(now)
+            });
+            accepted.count()
+        };
+
+        assert_eq!(respond(0..20, 10), 20);
+        assert_eq!(respond(20..200, 30), 180);
+        assert_eq!(respond(200..400, 50), 0);
+        // After a quiet spell, the slower responses are the new normal.
+        assert_eq!(respond(500..520, 50), 20);
     }
 
     #[test]

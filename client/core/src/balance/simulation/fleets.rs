@@ -7,7 +7,11 @@ use crate::outcome::Outcome::{self, ClientError, Failure, Overloaded};
 pub(super) struct Fleet {
     pub(super) name: &'static str,
     pub(super) servers: Vec<Server>,
-    pub(super) headroom: Headroom,
+    /// Whether some requests are lost however they're balanced.
+    pub(super) is_saturated: bool,
+    /// How many percentage points more than round robin the default policy may lose. Only nonzero
+    /// for the documented limitations.
+    pub(super) known_extra_loss: f64,
     /// Total across all callers.
     pub(super) requests_per_second: f64,
     pub(super) callers: usize,
@@ -25,16 +29,6 @@ pub(super) struct Fleet {
     pub(super) abusive: f64,
     /// Fraction of the other requests that have a sticky key.
     pub(super) keyed: f64,
-}
-
-/// Whether a fleet can serve all of its traffic.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Headroom {
-    Ample,
-    /// Some requests are lost however they're balanced.
-    Saturated,
-    /// The only working instance is overloaded and doesn't shed load. This is a known limitation.
-    Collapses,
 }
 
 /// An instance that serves requests in arrival order.
@@ -73,7 +67,8 @@ impl Fleet {
         Self {
             name,
             servers,
-            headroom: Headroom::Ample,
+            is_saturated: false,
+            known_extra_loss: 0.0,
             requests_per_second: utilization * workers as f64 / work,
             callers: 1,
             work,
@@ -90,7 +85,7 @@ impl Fleet {
     fn pair(name: &'static str, utilization: f64, servers: [(usize, Behavior); 2]) -> Self {
         let servers = servers.map(|(workers, behavior)| (1, workers, behavior));
         Self {
-            headroom: Headroom::Saturated,
+            is_saturated: true,
             ..Self::new(name, utilization, &servers)
         }
     }
@@ -107,7 +102,7 @@ impl Fleet {
 }
 
 pub(super) fn all() -> Vec<Fleet> {
-    [uneven(), failing_fast(), near_saturation()].concat()
+    [uneven(), failing_fast(), near_saturation(), limitations()].concat()
 }
 
 fn uneven() -> Vec<Fleet> {
@@ -150,6 +145,10 @@ fn failing_fast() -> Vec<Fleet> {
             ..Fleet::one_of_three("One rejects all, 1 request/s", Rejects(1.0, ClientError))
         },
         Fleet {
+            requests_per_second: 0.1,
+            ..Fleet::one_of_three("One rejects all, 6 requests/min", Rejects(1.0, ClientError))
+        },
+        Fleet {
             requests_per_second: 5.0,
             stream: 120.0,
             ..Fleet::one_of_three("One rejects all, long streams", Rejects(1.0, Overloaded))
@@ -159,12 +158,11 @@ fn failing_fast() -> Vec<Fleet> {
 
 fn near_saturation() -> Vec<Fleet> {
     let (healthy, sheds) = ((8, Healthy), (8, Sheds(0.1)));
-    let (sheds_early, small) = ((8, Sheds(0.02)), (4, Sheds(0.1)));
+    let small = (4, Sheds(0.1));
     let rejects = |rate| (8, Rejects(rate, Overloaded));
     vec![
         abusive_key(),
         Fleet::pair("Two at 95%, both shed", 0.95, [sheds, sheds]),
-        Fleet::pair("Two at 95%, one sheds early", 0.95, [sheds_early, healthy]),
         Fleet::pair("Two at 120%, the smaller sheds", 1.2, [small, healthy]),
         Fleet::pair("Two at 80%, one rejects half", 0.8, [rejects(0.5), healthy]),
         Fleet::pair(
@@ -172,10 +170,33 @@ fn near_saturation() -> Vec<Fleet> {
             0.6,
             [rejects(1.0), sheds],
         ),
+        Fleet::pair("Two at 60%, one rejects all", 0.6, [rejects(1.0), healthy]),
         Fleet {
-            headroom: Headroom::Collapses,
-            ..Fleet::pair("Two at 60%, one rejects all", 0.6, [rejects(1.0), healthy])
+            callers: 20,
+            ..Fleet::pair("The same, with 20 callers", 0.6, [rejects(1.0), healthy])
         },
+        Fleet::pair("Two at 80%, one rejects all", 0.8, [rejects(1.0), healthy]),
+        Fleet {
+            is_saturated: true,
+            ..Fleet::new(
+                "Three at 75%, one rejects all",
+                0.75,
+                &[(1, 8, Rejects(1.0, Overloaded)), (2, 8, Healthy)],
+            )
+        },
+    ]
+}
+
+/// Returns the fleets in which the default policy can lose more requests than round robin.
+fn limitations() -> Vec<Fleet> {
+    let beside_healthy = |name, utilization, behavior, known_extra_loss| Fleet {
+        known_extra_loss,
+        ..Fleet::pair(name, utilization, [(8, behavior), (8, Healthy)])
+    };
+    let fails = Rejects(1.0, Failure);
+    vec![
+        beside_healthy("Two at 95%, one sheds early", 0.95, Sheds(0.02), 1.5),
+        beside_healthy("Two at 80%, one returns `UNAVAILABLE`", 0.8, fails, 45.0),
     ]
 }
 
