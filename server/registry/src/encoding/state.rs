@@ -293,12 +293,11 @@ enumeration!(Verb {
     16 Bake,
     17 Promote,
     18 PromoteAll,
-    19 Abort,
-    20 ListSources,
-    21 AllowSource,
-    22 DenySource,
-    23 RestoreIdentity,
-    24 ClusterStatus,
+    19 ListSources,
+    20 AllowSource,
+    21 DenySource,
+    22 RestoreIdentity,
+    23 ClusterStatus,
 });
 
 enumeration!(RejectionKind {
