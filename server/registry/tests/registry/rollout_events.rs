@@ -148,7 +148,7 @@ fn rollout_blocks_forced_shifts_and_teardowns_but_allows_policy_changes() {
     for command in shifts.iter().chain(&teardowns) {
         let rejection = describe_notices(&[(&world.rejected(command)).into()]);
         assert!(
-            rejection.contains("Promote s v2") && rejection.contains("Abort s v2"),
+            rejection.contains("Promote s v2") && rejection.contains("Rollback s v2"),
             "{rejection}"
         );
     }

@@ -218,17 +218,17 @@ fn switch_requires_a_ready_instance_even_during_an_outage() {
 
 #[test]
 fn min_ready_is_only_suggested_where_it_would_help() {
-    let mut world = World::with(&[("v1", 4), ("v2", 2)]);
+    let mut world = World::with(&[("v1", 4), ("v2", 2), ("v3", 1)]);
     let switch_to_v2 = shift(vec![to("s", switch("v2"))], change());
     let rejection = world.rejected(&switch_to_v2);
     assert_eq!(rejection.overrides(), ["min_ready", "force"]);
 
-    // Reducing the canary's share needs capacity in v1, which `min_ready` doesn't cover.
+    // Replacing the canary needs capacity in v1, which `min_ready` doesn't cover.
     world.shift(canary("v2", 5_000)).unwrap();
     let lease = world.lease("s", "v1-0");
     world.apply(&suspect(vec![lease])).unwrap();
-    let reduce = shift(vec![to("s", canary("v2", 100))], change());
-    assert_eq!(world.rejected(&reduce).overrides(), ["force"]);
+    let replace = shift(vec![to("s", canary("v3", 100))], change());
+    assert_eq!(world.rejected(&replace).overrides(), ["force"]);
 
     // No minimum is low enough for a group without a ready instance.
     let leases = vec![world.lease("s", "v2-0"), world.lease("s", "v2-1")];

@@ -183,7 +183,7 @@ fn failures_that_only_a_few_callers_see_still_roll_back() {
     Bake::start()
         .with_callers(10, [0, 5])
         .run(20, canary(BASELINE))
-        .assert("error-rate", Fail, "50.00%");
+        .assert("error-rate", Fail, "50.0%");
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn failures_that_no_caller_reports_roll_back() {
     };
     Bake::start()
         .run(20, canary(error_rate))
-        .assert("error-rate", Fail, "500 for /b")
+        .assert("error-rate", Fail, "500 from /b")
         .assert("error-rate", Fail, "on instance metrics");
 }
 

@@ -261,12 +261,12 @@ fn shipped_release_returns_to_full_traffic_if_the_control_is_worse() {
         (
             failing(0.05),
             failing(1.0),
-            "s v1 has a non-success rate of 100.00%",
+            "s v1 has a non-success rate of 100.0%",
         ),
         (
             failing(0.2),
             not_found,
-            "s v1 has a non-success rate of 100.00%",
+            "s v1 has a non-success rate of 100.0%",
         ),
         (
             with_latency(100.0),
