@@ -16,6 +16,14 @@ const HEALTH_TONES = { down: 'bad', degraded: 'bad', starting: 'info', healthy: 
 /** @param {DescribeResponse} service */
 export const likelyCause = ({ alarms }) => alarms.find((alarm) => alarm.likely_cause)?.likely_cause;
 
+/**
+ * Whether an alarm states the service's error rate. It can use another period or leave out a
+ * release that just lost its traffic, so a second figure would seem to contradict it.
+ * @param {DescribeResponse} service
+ */
+export const hasErrorRateAlarm = ({ alarms }) =>
+  alarms.some(({ kind }) => kind === 'high_error_rate');
+
 /** @param {DescribeResponse} service */
 export function healthBadge(service) {
   const { health, rollout } = service;

@@ -54,6 +54,9 @@ export function duration(ms) {
   return `${count(Math.floor(seconds / 86_400))} days`;
 }
 
+/** @param {number | null} windowMs The period that request counts cover. */
+export const lastPeriod = (windowMs) => `last ${duration(windowMs ?? 0)}`;
+
 /** @param {number} ms Unix time, to be formatted in the browser's time zone. */
 export const timeOfDay = (ms) => new Date(ms).toTimeString().slice(0, 8);
 

@@ -5,13 +5,14 @@
 /** @import { DescribeResponse, Overview, Rollout } from 'trimtab-api' */
 import { rolloutActions } from './actions.js';
 import { parameter, setParameters } from './address.js';
-import { alarmList, healthBadge, likelyCause } from './alarms.js';
+import { alarmList, hasErrorRateAlarm, healthBadge, likelyCause } from './alarms.js';
 import { ROOT, servicePath } from './api.js';
 import { actionButton, prose } from './dialog.js';
 import { h } from './dom.js';
 import {
   author,
   count,
+  lastPeriod,
   latency,
   NO_VALUE,
   percent,
@@ -22,7 +23,7 @@ import {
 } from './format.js';
 import { assignColors, weightBar } from './groups.js';
 import { ago, card, command, empty, facts, pager, searchField, table } from './parts.js';
-import { isFailing, isLive, rolloutBadge, rolloutState, steps } from './rollout.js';
+import { isFailing, isLive, outlook, rolloutBadge, rolloutState, steps } from './rollout.js';
 import { changeText } from './service/history.js';
 import { now } from './session.js';
 import { chosenOrder } from './sorting.js';
@@ -138,7 +139,11 @@ function sections(overview, sort) {
       ),
     offset() === 0 && rolloutList(overview.rollouts, unhealthy),
     others.length > 0 &&
-      card(unhealthy.length ? 'Other services' : 'Services', null, serviceTable(others, sort)),
+      card(
+        unhealthy.length ? 'Other services' : 'Services',
+        h('span.muted', {}, `Observed in the ${lastPeriod(others[0].window_ms)}`),
+        serviceTable(others, sort),
+      ),
     offset() === 0 && changeList(overview.changes),
     overview.services.length === 0 && h('div.card', {}, noServices(overview)),
   ];
@@ -165,9 +170,10 @@ function noServices({ total, matching }) {
 
 /**
  * @param {DescribeResponse} service
- * @returns {[string, Child][]}
+ * @returns {([string, Child] | false)[]}
  */
-function numbers({ totals, window_ms, callers }) {
+function numbers(service) {
+  const { totals, window_ms, callers } = service;
   const {
     ready = 0,
     instances = 0,
@@ -179,8 +185,8 @@ function numbers({ totals, window_ms, callers }) {
     ['Ready', `${count(ready)}/${count(instances)}`],
     ['Callers', count(callers)],
     ['Requests', rate(requests, window_ms)],
-    [
-      'Error rate',
+    !hasErrorRateAlarm(service) && [
+      `Error rate, ${lastPeriod(window_ms)}`,
       h(
         'span',
         { class: errors > requests * ERROR_RATE_HIGHLIGHT && 'over' },
@@ -212,7 +218,7 @@ const isOnlySymptom = ({ alarms }) =>
  * @param {DescribeResponse} service
  */
 function symptom(service) {
-  const { service: name, totals } = service;
+  const { service: name, totals, window_ms } = service;
   return h(
     'article.card.problem.symptom.line',
     { key: name, 'aria-label': name },
@@ -221,7 +227,7 @@ function symptom(service) {
     h(
       'p',
       {},
-      `${percent(ratio(totals?.errors ?? 0, totals?.requests ?? 0))} error rate, likely caused by ${likelyCause(service)}`,
+      `${percent(ratio(totals?.errors ?? 0, totals?.requests ?? 0))} error rate in the ${lastPeriod(window_ms)}, likely caused by ${likelyCause(service)}`,
     ),
   );
 }
@@ -286,7 +292,7 @@ function serviceTable(services, changed) {
       healthBadge(service),
       weightBar(service.service, service.route),
       h('span.muted', {}, observed(service)),
-      ...numbers(service).map(([, value]) => value),
+      ...numbers(service).map((pair) => (pair ? pair[1] : NO_VALUE)),
     ],
   }));
   return table('Services', COLUMNS, rows, { headings: SORTED, changed });
@@ -328,6 +334,7 @@ function rolloutList(all, unhealthy) {
 
 /** @type {(rollout: Rollout, isServiceUnhealthy: boolean) => Child} */
 function rolloutItem(rollout, isServiceUnhealthy) {
+  const next = outlook(rollout);
   return h(
     'li',
     { key: rollout.id },
@@ -340,6 +347,7 @@ function rolloutItem(rollout, isServiceUnhealthy) {
         rollout.targets.map((target) => serviceLink(target.service)),
         rolloutBadge(rollout, isServiceUnhealthy),
       ),
+      next && h('p', {}, h('strong', {}, next[0]), ` ${next[1]}.`),
       h('p', {}, rolloutState(rollout)),
       rollout.message &&
         h('p', { class: isFailing(rollout) ? 'over' : 'muted' }, prose(rollout.message)),

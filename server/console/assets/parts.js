@@ -55,13 +55,13 @@ export function card(title, extra, ...content) {
 /**
  * Renders label/value pairs as a description list.
  * @param {string} style The list's CSS class.
- * @param {[string, Child][]} pairs
+ * @param {([string, Child] | false)[]} pairs
  */
 export function facts(style, pairs) {
   return h(
     `dl.${style}`,
     {},
-    pairs.map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))),
+    pairs.map((pair) => pair && h('div', {}, h('dt', {}, pair[0]), h('dd', {}, pair[1]))),
   );
 }
 

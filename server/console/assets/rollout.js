@@ -19,6 +19,9 @@ const TONES = {
   not_analyzed: 'warn',
 };
 
+/** Step time below which the analysis windows shrink in proportion. */
+const ANALYSIS_INTERVAL_MS = 5000;
+
 /** @param {Rollout} rollout */
 export const isLive = ({ state }) => ['starting', 'progressing', 'paused', 'held'].includes(state);
 
@@ -31,9 +34,21 @@ export const isBake = ({ plan }) => Boolean(plan?.is_bake);
 /** @param {Rollout} rollout */
 const signalsOf = ({ targets }) => targets.flatMap((target) => target.analysis?.signals ?? []);
 
-/** @param {Rollout} rollout */
-export const hasFailedSignal = (rollout) =>
-  signalsOf(rollout).some(({ verdict }) => verdict === 'fail');
+/** @type {(rollout: Rollout, verdict: string) => boolean} */
+const hasServiceVerdict = (rollout, verdict) =>
+  signalsOf(rollout).some((signal) => signal.name === 'service' && signal.verdict === verdict);
+
+/**
+ * Whether the service is worse than its baseline. The cause alone doesn't tell, because it remains
+ * while a rollout that stepped back is recovering.
+ * @param {Rollout} rollout
+ */
+const isDegraded = (rollout) =>
+  rollout.cause === 'service_worse' &&
+  (rollout.state === 'completed' || !hasServiceVerdict(rollout, 'pass'));
+
+/** @param {string[]} names */
+const distinct = (names) => [...new Set(names)].join(', ');
 
 /**
  * Whether the canary is worse than its control. Ignores the `service` signal, which covers both.
@@ -64,6 +79,7 @@ export function rolloutBadge(rollout, isServiceUnhealthy = false) {
   if (state === 'progressing' && isFailing(rollout)) return badge('bad', 'Canary failing');
   if (state === 'progressing' && rollout.stepped_back_from_basis_points !== null)
     return badge('warn', 'Stepped back');
+  if (state === 'progressing' && isDegraded(rollout)) return badge('bad', 'Service degraded');
   if (state === 'progressing' && isBake(rollout)) return badge('info', 'Baking');
   return badge(TONES[state] ?? 'plain', label(state));
 }
@@ -80,7 +96,7 @@ const shares = (rollout) => [
  */
 export function rolloutState(rollout) {
   const { state, step, targets } = rollout;
-  const canaries = [...new Set(targets.map((target) => target.canary))].join(', ');
+  const canaries = distinct(targets.map((target) => target.canary));
   if (state === 'completed') return `${canaries} receives 100% of traffic`;
   if (state === 'starting') return `${canaries} waiting to start`;
   const at =
@@ -97,15 +113,75 @@ export function rolloutState(rollout) {
 }
 
 /**
- * Renders one bar per step, filling the current one as time elapses.
+ * Says what happens next to a rollout that has stopped or found a problem, as an outcome and its
+ * condition. Returns `null` if `rolloutState` says it all.
+ * @param {Rollout} rollout
+ * @returns {[string, string] | null}
+ */
+export function outlook(rollout) {
+  const { state, cause, step, targets, plan } = rollout;
+  const canary = distinct(targets.map((target) => target.canary));
+  const control = distinct(targets.flatMap((target) => target.controls));
+
+  if (state === 'held')
+    return ['Waiting for you to roll back or promote', 'unless the problem clears'];
+  if (state === 'paused')
+    return cause === 'check'
+      ? ['Continues', "once the deploy job's check passes"]
+      : ['Continues', 'when you resume or promote it'];
+  if (state !== 'progressing' && !rollout.can_step_back) return null;
+
+  const hasSteppedBack = rollout.stepped_back_from_basis_points !== null;
+  if (hasSteppedBack && cause === 'service_worse' && !isDegraded(rollout))
+    return [`${canary} regains traffic`, 'if the service stays healthy and this step passes'];
+
+  const hasFailedSignal = signalsOf(rollout).some(({ verdict }) => verdict === 'fail');
+  if (!hasSteppedBack && !hasFailedSignal && !isDegraded(rollout) && !isFailing(rollout))
+    return null;
+
+  if (plan?.report_only) return ['No automatic rollback', 'because --report-only is set'];
+  if (targets.some((target) => target.analysis?.control_problem))
+    return ['No automatic rollback', `while ${control} is doing worse than ${canary}`];
+
+  // The API doesn't list everything that can block a move, so none is promised unconditionally.
+  if (step === 0)
+    return [`${canary} will be rolled back`, `if it proves worse and ${control} can take over`];
+  const isPossible = `${control} can take it`;
+  if (!isDegraded(rollout))
+    return [`Traffic moves back to ${control}`, `if ${canary} proves worse and ${isPossible}`];
+
+  // A failed verdict means that the time is up, and the rollout is waiting for something else.
+  const when = hasServiceVerdict(rollout, 'inconclusive')
+    ? ` within about ${duration(stepBackDelay(rollout))}`
+    : '';
+  return [
+    `${hasSteppedBack ? 'More traffic moves' : 'Traffic starts moving'} back to ${control}${when}`,
+    `if this continues and ${isPossible}`,
+  ];
+}
+
+/**
+ * Returns how long a service can stay degraded before the rollout steps back. See "Stepping back"
+ * in docs/reference/rollouts.md.
+ * @param {Rollout} rollout
+ */
+function stepBackDelay({ plan, stepped_back_from_basis_points: from }) {
+  const scale = Math.min(1, (plan?.step_time_ms ?? Infinity) / ANALYSIS_INTERVAL_MS);
+  return (from === null ? 60_000 : 120_000) * scale;
+}
+
+/**
+ * Renders one bar per step, filling the current one as time elapses. A bake has none, since its
+ * plan only lists the shares that it could step back to.
  * @param {Rollout} rollout
  */
 export function steps(rollout) {
+  if (isBake(rollout)) return null;
   const all = shares(rollout);
   const current = rollout.state === 'completed' ? all.length : (rollout.step ?? -1);
   const elapsed = Math.min(1, (rollout.step_elapsed_ms ?? 0) / (rollout.step_time_ms || 1));
   const [{ service, canary }] = rollout.targets;
-  const hasStopped = !isLive(rollout) && !['completed', 'passed'].includes(rollout.state);
+  const hasStopped = !isLive(rollout) && rollout.state !== 'completed';
   return h(
     'ol.steps',
     { 'aria-label': 'Steps', class: hasStopped ? 'color-none' : color(service, canary) },

@@ -6,13 +6,13 @@
 /** @import { RouteChange } from 'trimtab-api' */
 import { parameter, setParameters } from '../address.js';
 import { h } from '../dom.js';
-import { duration, latency, percent, perSecond, timeOfDay } from '../format.js';
+import { duration, label, latency, percent, perSecond, share, timeOfDay } from '../format.js';
 import { color, groupName } from '../groups.js';
 import { card, empty, loadingState } from '../parts.js';
 import { Polled } from '../polled.js';
 import { redraw } from '../redraw.js';
 import { now } from '../session.js';
-import { changeText, shortChangeText } from './history.js';
+import { changeText } from './history.js';
 import { plot } from './plot.js';
 import { HOUR_MS, loadRecording, samplesOf } from './samples.js';
 
@@ -24,8 +24,10 @@ import { HOUR_MS, loadRecording, samplesOf } from './samples.js';
  * @property {Sample[]} samples
  * @property {Sample} shown The sample under the cursor, or the newest one.
  * @property {string[]} groups
- * @property {{time: number, change: RouteChange}[]} marks Oldest first.
+ * @property {Mark[]} marks Oldest first.
  */
+
+/** @typedef {{time: number, change: RouteChange}} Mark */
 
 /** Options for the `range` query parameter. The default fits the available data. */
 const RANGES = [
@@ -39,6 +41,10 @@ const RANGE_MIN_MS = 30_000;
 const DELAY_MS = 10_000;
 const TICK_SECONDS = [10, 15, 30, 60, 120, 300, 600, 900];
 const TICKS_MAX = 6;
+const LABEL_CHANGES_MAX = 5;
+/** Generous width of a label's character, and the room to the right of the plot, in pixels. */
+const CHARACTER_WIDTH = 8;
+const Y_AXIS_WIDTH = 50;
 /** @type {Values} */
 const NO_REQUESTS = { rate: 0, failed: null, p50: null, p99: null };
 
@@ -49,7 +55,7 @@ let cursor;
 export function chartsCard(service) {
   /** @type {Polled<Recording | null>} */
   const load = new Polled(1500, (last) => loadRecording(service, last));
-  return (/** @type {RouteChange[]} */ changes) => {
+  return (/** @type {RouteChange[]} */ changes, deployed = '') => {
     const recording = load.poll();
     const range = RANGES.find(({ id }) => id === parameter('range')) ?? RANGES[0];
     const choices = RANGES.map(({ id, name }) =>
@@ -64,7 +70,7 @@ export function chartsCard(service) {
       h('div.choices', { role: 'group', 'aria-label': 'Time range' }, choices),
       loadingState('metrics', load),
       recording !== undefined &&
-        ((recording && charts(service, recording, changes, range.ms)) || noRequests()),
+        ((recording && charts(service, recording, changes, deployed, range.ms)) || noRequests()),
     );
   };
 }
@@ -80,8 +86,8 @@ function noRequests() {
   );
 }
 
-/** @type {(service: string, recording: Recording, changes: RouteChange[], rangeMs: number) => Child} */
-function charts(service, recording, changes, rangeMs) {
+/** @type {(service: string, recording: Recording, changes: RouteChange[], deployed: string, rangeMs: number) => Child} */
+function charts(service, recording, changes, deployed, rangeMs) {
   const { since, until, periods } = recording;
   const all = changes.map((change) => ({ time: Date.parse(change.at ?? ''), change })).reverse();
   const to = now() - until > DELAY_MS ? now() : Math.max(until, all.at(-1)?.time ?? 0);
@@ -90,11 +96,8 @@ function charts(service, recording, changes, rangeMs) {
   const { samples, windowMs } = samplesOf(recording, from, to);
   const groups = [...new Set(samples.flatMap((sample) => [...sample.groups.keys()]))].sort();
   if (groups.length === 0) return null;
-  // A rollout step records two entries at the same revision. Keep the one with the weights.
-  const marks = all.filter(
-    ({ time, change }, index) =>
-      time >= from && (change.before || change.revision !== all[index + 1]?.change.revision),
-  );
+  // A rollout's state changes don't move traffic, and would crowd out the changes that do.
+  const marks = all.filter(({ time, change }) => time >= from && change.kind !== 'rollout');
   /** @type {Scene} */
   const scene = {
     service,
@@ -116,7 +119,7 @@ function charts(service, recording, changes, rangeMs) {
     h(
       'div.charts',
       cursorControl(scene),
-      errorRateChart(scene, [overlay, markLabels(scene)]),
+      errorRateChart(scene, windowMs, [overlay, markLabels(scene, deployed)]),
       requestsChart(scene, overlay),
       latencyChart(scene, overlay),
       timeAxis(scene),
@@ -168,19 +171,63 @@ function partialSpans(samples) {
 }
 
 /**
- * Renders change labels, each extending at most to the next marker.
- * @param {Scene} scene
+ * Renders change labels. Changes in quick succession share one, so that none hides another.
+ * @type {(scene: Scene, deployed: string) => Child}
  */
-function markLabels(scene) {
-  return scene.marks.map(({ time, change }, index) => {
-    const next = scene.marks[index + 1];
-    const style = next ? span(scene, time, next.time) : { left: place(scene, time) };
-    return h(
+function markLabels(scene, deployed) {
+  // The plot has no width until it's first drawn, and the charts redraw every few seconds.
+  const plotWidth = document.querySelector('.plot')?.clientWidth || innerWidth;
+  const widthOf = (/** @type {RouteChange[]} */ changes) =>
+    ((labelText(changes, deployed).length + 1) * CHARACTER_WIDTH) / plotWidth;
+
+  // Work backward from the right edge, moving a label left if it wouldn't fit after its first mark.
+  /** @type {{left: number, right: number, changes: RouteChange[]}[]} */
+  const labels = [];
+  for (const { time, change } of scene.marks.toReversed()) {
+    const at = position(scene, time);
+    const right = labels[0]?.left ?? 1 + Y_AXIS_WIDTH / plotWidth;
+    if (labels.length === 0 || at + widthOf([change]) <= right)
+      labels.unshift({ left: at, right, changes: [] });
+
+    const [current] = labels;
+    current.changes.unshift(change);
+    current.left = Math.max(0, Math.min(at, current.right - widthOf(current.changes)));
+  }
+
+  return labels.map(({ left, right, changes }) =>
+    h(
       'span.mark-label',
-      { style, title: changeText(change) },
-      h('span', {}, shortChangeText(change)),
-    );
+      {
+        style: { left: `${left * 100}%`, width: `${(right - left) * 100}%` },
+        title: changes.map(changeText).join('\n'),
+      },
+      labelText(changes, deployed),
+    ),
+  );
+}
+
+/**
+ * Returns a label such as "v42 100% → 90% → Rollback". It follows the `deployed` release's share,
+ * so that a step back doesn't read as a deploy of the old release.
+ * @type {(changes: RouteChange[], deployed: string) => string}
+ */
+function labelText(changes, deployed) {
+  let named = '';
+  const parts = changes.map(({ kind, before, after }) => {
+    if (!before || !after || kind === 'rollback') return label(kind);
+    const gain = (/** @type {string} */ name) =>
+      (after.weights[name] ?? 0) - (before.weights[name] ?? 0);
+    const group = gain(deployed)
+      ? deployed
+      : Object.keys(after.weights).find((name) => gain(name) > 0);
+    if (!group) return label(kind);
+
+    const prefix = group === named ? '' : `${group} `;
+    named = group;
+    return prefix + share(after.weights[group] ?? 0);
   });
+  if (parts.length > LABEL_CHANGES_MAX) parts.splice(2, parts.length - 4, '…');
+  return parts.join(' → ');
 }
 
 /** @type {(sample: Sample, group: string) => Values} */
@@ -211,15 +258,16 @@ function requestsChart(scene, overlay) {
   return chart(scene, 'Requests', 'stacked', ({ rate }) => perSecond(rate), drawing);
 }
 
-/** @type {(scene: Scene, overlay: Child) => Child} */
-function errorRateChart(scene, overlay) {
+/** @type {(scene: Scene, windowMs: number, overlay: Child) => Child} */
+function errorRateChart(scene, windowMs, overlay) {
   const drawing = plot(
     positions(scene),
     lines(scene, 'failed'),
     { least: 0.01, most: 1, format: percent },
     overlay,
   );
-  return chart(scene, 'Error rate', '', ({ failed }) => percent(failed), drawing);
+  const note = `${duration(windowMs)} average`;
+  return chart(scene, 'Error rate', note, ({ failed }) => percent(failed), drawing);
 }
 
 /** @type {(scene: Scene, overlay: Child) => Child} */

@@ -1,7 +1,7 @@
 // The rollout card: progress, canary analysis results and controls.
 
 /** @import { Child } from '../dom.js' */
-/** @import { Metric, SignalResult, Rollout } from 'trimtab-api' */
+/** @import { DescribeResponse, Metric, SignalResult, Rollout } from 'trimtab-api' */
 import { rolloutActions } from '../actions.js';
 import { actionButton, prose, warnings } from '../dialog.js';
 import { h } from '../dom.js';
@@ -16,9 +16,9 @@ import {
   percent,
   share,
 } from '../format.js';
-import { groupName } from '../groups.js';
+import { groupName, weightBar } from '../groups.js';
 import { ago, badge, card, notice } from '../parts.js';
-import { hasFailedSignal, isBake, isLive, rolloutBadge, rolloutState, steps } from '../rollout.js';
+import { isBake, isLive, outlook, rolloutBadge, rolloutState, steps } from '../rollout.js';
 
 /** @type {Record<string, import('../parts.js').Tone>} */
 const TONES = { pass: 'good', inconclusive: 'warn', fail: 'bad' };
@@ -26,34 +26,25 @@ const TONES = { pass: 'good', inconclusive: 'warn', fail: 'bad' };
 /** @type {Record<string, (value: number) => string>} */
 const UNITS = { bytes, count, ratio: percent, milliseconds: latency };
 
-/** @type {(rollout: Rollout, isServiceUnhealthy: boolean) => import('../dom.js').Child} */
-export function rolloutCard(rollout, isServiceUnhealthy) {
+/** @type {(rollout: Rollout, status: DescribeResponse) => Child} */
+export function rolloutCard(rollout, { service, route, alarms }) {
   const [{ analysis, can_roll_back, controls }] = rollout.targets;
+  const next = outlook(rollout);
   const by = author(rollout);
   return card(
     isBake(rollout) ? 'Bake' : 'Rollout',
-    rolloutBadge(rollout, isServiceUnhealthy),
+    rolloutBadge(rollout, alarms.length > 0),
     h(
       'div.card-body',
       {},
       h(
-        'div',
+        'div.rollout-state',
         {},
-        h('p.rollout-state', {}, rolloutState(rollout)),
-        h(
-          'p.muted',
-          {},
-          'Started ',
-          ago(rollout.started_at),
-          by && ` by ${by}`,
-          rollout.reason && `: ${rollout.reason}`,
-        ),
+        next && h('p', {}, h('strong', {}, next[0]), ` ${next[1]}.`),
+        h('p', {}, next ? rolloutState(rollout) : h('strong', {}, rolloutState(rollout))),
       ),
-      steps(rollout),
-      // Keep the buttons above conditional content so that they don't move.
+      (isLive(rollout) && steps(rollout)) || weightBar(service, route),
       h('div.actions', {}, buttons(rollout)),
-      comparison(rollout),
-      isLive(rollout) && rollout.step !== null && !hasFailedSignal(rollout) && evidence(rollout),
       rollout.message && h('p', {}, prose(rollout.message)),
       isLive(rollout) &&
         analysis?.control_problem &&
@@ -80,6 +71,15 @@ export function rolloutCard(rollout, isServiceUnhealthy) {
       rollout.teardown_in_ms !== null &&
         h('p', {}, `The control will be torn down in ${duration(rollout.teardown_in_ms)}.`),
       warnings(rollout.warnings),
+      h(
+        'p.muted',
+        {},
+        'Started ',
+        ago(rollout.started_at),
+        by && ` by ${by}`,
+        rollout.reason && `: ${rollout.reason}`,
+      ),
+      signalDetails(rollout),
     ),
   );
 }
@@ -101,64 +101,31 @@ function buttons(rollout) {
 }
 
 /** @param {Rollout} rollout */
-function evidence({ evidence_percent: against, targets, plan }) {
-  // 0% would look like a good result.
-  if (against === 0 && !targets[0].analysis?.canary_requests) {
-    return h('p.muted', {}, 'No canary requests have been analyzed in this step yet.');
-  }
+function signalDetails({ targets: [{ service, canary, controls, analysis }], message }) {
+  if (!analysis) return null;
+  const releases = [groupName(service, canary), controls.map((name) => groupName(service, name))];
   return h(
-    'div.evidence',
+    'details.signals',
     {},
-    h(
-      'p',
-      {},
-      h('span', {}, `Evidence of a higher error rate in ${targets[0].canary}`),
-      h('strong', {}, `${against}%`),
-    ),
-    h('span.meter', { style: { '--filled': `${against}%` } }),
+    h('summary', {}, 'Signal details'),
     h(
       'p.muted',
       {},
-      `At 100%, the rollout is ${plan?.report_only ? 'held (--report-only)' : 'rolled back'}.`,
+      `Measured while ${canary} had ${share(analysis.basis_points)} of traffic, over the whole step or its last few minutes.`,
     ),
-  );
-}
-
-/** @param {Rollout} rollout */
-function comparison({ targets: [{ service, canary, controls, analysis }], message }) {
-  if (!analysis) return null;
-  const step = `At ${share(analysis.basis_points)}`;
-  const releases = [groupName(service, canary), controls.map((name) => groupName(service, name))];
-  // Service-wide metrics aren't tied to a release, so they get a separate table.
-  const tables = (/** @type {SignalResult[]} */ signals) => [
-    signalTable(
-      'Canary and control',
-      [step, ...releases],
-      signals.filter(({ name }) => name !== 'service'),
-      message,
-    ),
+    // Service-wide metrics aren't tied to a release, so they get a separate table.
     signalTable(
       'Service and baseline',
-      [step, 'All traffic', 'Baseline'],
-      signals.filter(({ name }) => name === 'service'),
+      ['All traffic', 'Baseline'],
+      analysis.signals.filter(({ name }) => name === 'service'),
       message,
     ),
-  ];
-
-  const withVerdict = (/** @type {string} */ wanted) =>
-    analysis.signals.filter(({ verdict }) => verdict === wanted);
-  const [passed, skipped] = [withVerdict('pass'), withVerdict('skipped')];
-  const settled = [...passed, ...skipped];
-  const names = (/** @type {SignalResult[]} */ signals) =>
-    signals.map(({ name }) => name).join(', ');
-  return h(
-    'div',
-    {},
-    tables(analysis.signals.filter((signal) => !settled.includes(signal))),
-    passed.length > 0 && h('p', {}, `Passed: ${names(passed)}`),
-    skipped.length > 0 && h('p.muted', {}, `Skipped: ${names(skipped)}`),
-    settled.length > 0 &&
-      h('details', { key: 'settled' }, h('summary', {}, 'Signal details'), tables(settled)),
+    signalTable(
+      'Canary and control',
+      releases,
+      analysis.signals.filter(({ name }) => name !== 'service'),
+      message,
+    ),
   );
 }
 
@@ -175,7 +142,7 @@ function signalTable(name, headings, signals, shown) {
         h(
           'tr',
           {},
-          [...headings, 'Threshold'].map((heading) => h('th', { scope: 'col' }, heading)),
+          ['Signal', ...headings, 'Threshold'].map((heading) => h('th', { scope: 'col' }, heading)),
         ),
       ),
       signals.map((signal) => signalRows(signal, shown)),

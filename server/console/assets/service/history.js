@@ -5,7 +5,7 @@
 /** @import { HistoryResponse, RouteChange, Timeline, TimelineEntry } from 'trimtab-api' */
 import { get, servicePath } from '../api.js';
 import { h } from '../dom.js';
-import { author, label, rulesText, share, timeOfDay, weights } from '../format.js';
+import { author, label, rulesText, timeOfDay, weights } from '../format.js';
 import { ago, empty, icon, loadingState } from '../parts.js';
 import { Polled } from '../polled.js';
 
@@ -60,19 +60,6 @@ function subjectOf({ subject, before, after, kind }) {
 
 /** @param {RouteChange} change */
 export const changeText = (change) => `${label(change.kind)}: ${subjectOf(change)}`;
-
-/**
- * Returns a chart label such as "v42 25%". The group is hidden when space is tight.
- * @param {RouteChange} change
- */
-export function shortChangeText({ kind, before, after, subject }) {
-  const raised = Object.entries(after?.weights ?? {}).find(
-    ([group, weight]) => weight > (before?.weights[group] ?? 0),
-  );
-  if (before && raised && kind !== 'rollback')
-    return [h('span', {}, `${raised[0]} `), share(raised[1])];
-  return kind === 'rollout' && subject ? subject : label(kind);
-}
 
 /**
  * @param {RouteChange} change

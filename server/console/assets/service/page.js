@@ -4,15 +4,14 @@
 /** @import { Page } from '../frame.js' */
 /** @import { CallerList, DescribeResponse, HistoryResponse, ServiceMap } from 'trimtab-api' */
 import { parameter, setParameters } from '../address.js';
-import { alarmList, healthBadge } from '../alarms.js';
+import { alarmList, hasErrorRateAlarm, healthBadge } from '../alarms.js';
 import { get, ROOT, servicePath } from '../api.js';
 import { prose, warnings } from '../dialog.js';
 import { h } from '../dom.js';
-import { count, percent, rate, ratio } from '../format.js';
+import { count, lastPeriod, percent, rate, ratio } from '../format.js';
 import { assignColors } from '../groups.js';
 import { empty, facts, notice } from '../parts.js';
 import { Polled } from '../polled.js';
-import { isLive } from '../rollout.js';
 import { Stream } from '../stream.js';
 import { callersTab } from './callers.js';
 import { chartsCard } from './charts.js';
@@ -55,8 +54,8 @@ export function servicePage(service) {
     const evidence = h(
       'div.beside',
       { key: 'evidence' },
-      status.rollout && rolloutCard(status.rollout, status.alarms.length > 0),
-      charts(changes),
+      status.rollout && rolloutCard(status.rollout, status),
+      charts(changes, status.deploy?.group),
     );
     return [
       status.alarms.length > 0 && h('div.card.problem', {}, alarmList(status.alarms)),
@@ -66,8 +65,8 @@ export function servicePage(service) {
           'info',
           'No callers are reporting load, so traffic data comes from instance metrics.',
         ),
-      // During a rollout, keep the analysis and error rate chart above the fold.
-      status.rollout && isLive(status.rollout) ? [evidence, traffic] : [traffic, evidence],
+      // Keep a rollout's outcome and the error rate chart above the fold.
+      status.rollout ? [evidence, traffic] : [traffic, evidence],
       tabs(status, [
         { id: 'instances', name: 'Instances', total: status.totals?.instances, view: instances },
         { id: 'callers', name: 'Callers', total: status.callers, view: callers },
@@ -105,7 +104,10 @@ function head(service, status) {
     totals &&
       facts('numbers.large', [
         ['Requests', rate(totals.requests, status.window_ms)],
-        ['Error rate', percent(ratio(totals.errors, totals.requests))],
+        !hasErrorRateAlarm(status) && [
+          `Error rate, ${lastPeriod(status.window_ms)}`,
+          percent(ratio(totals.errors, totals.requests)),
+        ],
         ['Ready', `${count(totals.ready)}/${count(totals.instances)}`],
         ['Route revision', status.route_revision],
       ]),

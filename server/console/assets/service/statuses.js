@@ -2,7 +2,7 @@
 
 /** @import { DescribeResponse } from 'trimtab-api' */
 import { h } from '../dom.js';
-import { count, duration, percent, ratio } from '../format.js';
+import { count, lastPeriod, percent, ratio } from '../format.js';
 import { groupName } from '../groups.js';
 import { empty, table } from '../parts.js';
 import { sortingBy } from '../sorting.js';
@@ -43,9 +43,14 @@ export function statusesTab(described) {
       percent(ratio(requests, method_requests)),
     ],
   }));
-  if (rows.length > 0) return table('Statuses', COLUMNS, rows, SORTING);
+  const period = lastPeriod(described.window_ms);
+  if (rows.length > 0)
+    return [
+      h('p.toolbar.muted', {}, `Based on traffic in the ${period}.`),
+      table('Statuses', COLUMNS, rows, SORTING),
+    ];
   return empty(
-    `No error statuses reported in the last ${duration(described.window_ms ?? 0)}`,
+    `No error statuses reported in the ${period}`,
     h(
       'p',
       {},

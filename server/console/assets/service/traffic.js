@@ -9,6 +9,7 @@ import {
   count,
   duration,
   label,
+  lastPeriod,
   latency,
   NO_VALUE,
   percent,
@@ -97,8 +98,10 @@ function directRequests({ route, window_ms }, { name, direct_requests: requests 
 }
 
 /** @param {DescribeResponse} status */
-function deployNotice({ deploy }) {
+function deployNotice({ deploy, rollout }) {
   if (!deploy) return null;
+  // The rollout card already describes this deploy.
+  if (rollout?.targets[0].canary === deploy.group && !deploy.is_unattended) return null;
   return notice(
     deploy.is_unattended ? 'warn' : 'info',
     `Latest deploy: ${deploy.summary}. Rolling it back ${deploy.rollback_summary}.`,
@@ -108,9 +111,9 @@ function deployNotice({ deploy }) {
 /** @param {DescribeResponse} status */
 function observation({ totals, window_ms, settles_within_ms: settles }) {
   if (!totals?.requests) return 'No traffic reported';
-  if (settles !== null)
-    return `Route changed. Observed traffic will update within ${duration(Math.max(settles, 1000))}`;
-  return `Observed in the last ${duration(window_ms ?? 0)}`;
+  const period = `Observed in the ${lastPeriod(window_ms)}`;
+  if (settles === null) return period;
+  return `${period}. The route changed, so shares will update within ${duration(Math.max(settles, 1000))}`;
 }
 
 /** @param {DescribeResponse} status */
