@@ -35,6 +35,11 @@ pub(crate) fn is_at_starting_share(rollout: &Rollout) -> bool {
     is_bake(rollout) && next_step == Some(rollout.plan().steps_basis_points.len())
 }
 
+/// Returns whether the service has degraded since the rollout completed.
+pub(crate) fn is_failing_since_completion(rollout: &Rollout) -> bool {
+    rollout.can_step_back && rollout.cause() == RolloutCause::ServiceWorse
+}
+
 /// Returns "rollout" or "bake".
 pub(crate) fn noun(rollout: &Rollout) -> &'static str {
     if is_bake(rollout) { "bake" } else { "rollout" }
@@ -43,6 +48,7 @@ pub(crate) fn noun(rollout: &Rollout) -> &'static str {
 /// Returns the color for the rollout's state.
 pub(crate) fn style(rollout: &Rollout) -> Style {
     match rollout.state() {
+        RolloutState::Completed if is_failing_since_completion(rollout) => BAD,
         RolloutState::Completed if rollout.cause() == RolloutCause::NoData => NOTICE,
         RolloutState::Completed | RolloutState::Passed => GOOD,
         RolloutState::Held | RolloutState::RolledBack => BAD,
@@ -145,11 +151,11 @@ pub(crate) fn summary(rollout: &Rollout) -> String {
     format!("{canaries} {}", state(rollout))
 }
 
-/// Like [`summary`], followed by the first sentence of the explanation if there is one.
+/// Like [`summary`], followed by the explanation if there is one.
 pub(crate) fn description(rollout: &Rollout) -> String {
-    match sentences(rollout).next() {
-        Some(sentence) => format!("{}: {sentence}", summary(rollout)),
-        None => summary(rollout),
+    match rollout.message.as_str() {
+        "" => summary(rollout),
+        message => format!("{}: {message}", summary(rollout)),
     }
 }
 
@@ -181,6 +187,14 @@ pub(crate) fn release(rollout: &Rollout) -> String {
     first.map_or_else(String::new, |target| {
         format!("{} {}", target.service, target.canary)
     })
+}
+
+/// Names every canary as a command would, such as "catalog v42" or "cart=v17 catalog=v42".
+pub(crate) fn releases(rollout: &Rollout) -> String {
+    match rollout.targets.len() {
+        1 => release(rollout),
+        _ => canaries(rollout),
+    }
 }
 
 /// Returns the current step's index if the rollout is paused for a `--check`.

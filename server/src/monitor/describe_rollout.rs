@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use trimtab_proto::internal::v1::{RolloutCheckpoint, ServiceCheckpoint};
-use trimtab_proto::v1::{self, RolloutTarget};
+use trimtab_proto::v1::{self, CanaryAnalysis, RolloutTarget};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rollout::{Canary, Cause, Rollout, State};
@@ -30,7 +30,11 @@ pub(crate) fn describe(
     let checkpoint = display_checkpoint(rollout, current);
 
     let analysis = |service: &ServiceCheckpoint| match rollout.state {
-        State::Completed => service.bake.clone(),
+        State::Completed => service.bake.clone().map(|bake| CanaryAnalysis {
+            // Operators check this before rolling back, so it must not date from the bake.
+            control_problem: current_control_problem(&checkpoint, service),
+            ..bake
+        }),
         _ => service
             .analysis
             .clone()
@@ -84,6 +88,14 @@ pub(crate) fn describe(
         teardown_in: teardown_in.map(convert::duration),
         warnings,
     }
+}
+
+fn current_control_problem(checkpoint: &RolloutCheckpoint, service: &ServiceCheckpoint) -> String {
+    if checkpoint.is_rollback_unsafe {
+        return checkpoint.step_back_reason.clone();
+    }
+    let analysis = service.analysis.as_ref();
+    analysis.map_or_else(String::new, |analysis| analysis.control_problem.clone())
 }
 
 /// Returns the time remaining until the teardown, or `None` if none is scheduled.

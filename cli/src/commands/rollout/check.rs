@@ -15,7 +15,7 @@ use trimtab_proto::v1::{Rollout, RolloutAction};
 use self::shell::{CheckResult, Outcome};
 use super::progress::Progress;
 use crate::error::{CliError, ErrorReason};
-use crate::output::rollout::{awaited_step, has_ended, release, service, share};
+use crate::output::rollout::{awaited_step, has_ended, release, releases, service, share};
 
 #[derive(Debug, Args)]
 pub(super) struct CheckArgs {
@@ -140,12 +140,12 @@ fn no_checks_error(rollout: &Rollout) -> CliError {
         "rollout {} was started without --check and does not pause for checks; nothing was changed",
         rollout.id
     );
-    let release = release(rollout);
+    let (release, releases) = (release(rollout), releases(rollout));
     CliError::new(ErrorReason::Rejected, message)
         .hint(format!(
             "to wait without checks: trimtab rollout wait {release}"
         ))
-        .hint(format!("to roll back: trimtab rollback {release}"))
+        .hint(format!("to roll back: trimtab rollback {releases}"))
 }
 
 // === impl Run ===

@@ -7,7 +7,7 @@ use trimtab_proto::v1::{Rollout, RolloutState, SignalVerdict};
 
 use super::verdict;
 use crate::output::format::{author, format_age};
-use crate::output::rollout::{description, has_ended, is_bake, noun};
+use crate::output::rollout::{description, has_ended, is_bake, is_failing_since_completion, noun};
 use crate::output::table::{DIM, NOTICE, PLAIN, wrapped};
 
 use self::analysis::Detail;
@@ -28,7 +28,7 @@ pub(super) fn render(rollout: &Rollout, uses_tls: bool, detail: Detail) -> Strin
 
     text += &render_steps(rollout);
     // A completed rollout shows its bake's verdicts, which would contradict a current problem.
-    if !verdict::is_failing_since_completion(rollout) {
+    if !is_failing_since_completion(rollout) {
         for target in &rollout.targets {
             text += &analysis::render(rollout, target, detail);
         }

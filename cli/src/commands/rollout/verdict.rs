@@ -5,7 +5,8 @@ use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState, RolloutTarget};
 
 use crate::output::format::format_seconds;
 use crate::output::rollout::{
-    awaited_step, canaries, has_ended, is_bake, release, sentences, service, state, style,
+    awaited_step, is_bake, is_failing_since_completion, release, releases, sentences, service,
+    state, style,
 };
 use crate::output::table::{PLAIN, with_command, wrapped};
 
@@ -19,11 +20,6 @@ pub(super) fn render(rollout: &Rollout) -> String {
 /// Renders the verdict at the top of `rollout status`.
 pub(super) fn render_for_status(rollout: &Rollout) -> String {
     render_outcome(rollout) + &line(&describe_traffic(rollout)) + &render_advice(rollout)
-}
-
-/// Returns whether the service has degraded since the rollout completed.
-pub(super) fn is_failing_since_completion(rollout: &Rollout) -> bool {
-    rollout.can_step_back && rollout.cause() == RolloutCause::ServiceWorse
 }
 
 /// Renders the headline, followed by the explanation with each sentence on its own line.
@@ -104,8 +100,16 @@ fn render_advice(rollout: &Rollout) -> String {
     }
 }
 
-/// Suggests a rollback, or explains why it would do harm.
+/// Suggests a rollback, after a warning if it could do harm.
 fn render_rollback(rollout: &Rollout) -> String {
+    let rollback = format!("rollback {}", releases(rollout));
+    match render_rollback_warning(rollout) {
+        Some(warning) => warning + &suggest("To roll back anyway", &rollback),
+        None => suggest("To roll back", &rollback),
+    }
+}
+
+fn render_rollback_warning(rollout: &Rollout) -> Option<String> {
     let too_small = controls(rollout, |target| !target.can_roll_back);
     if !too_small.is_empty() {
         // A fleet without spare machines can only go back gradually, which a rollout doesn't allow.
@@ -114,27 +118,20 @@ fn render_rollback(rollout: &Rollout) -> String {
         } else {
             "Restore its instances first"
         };
-        let problem = format!("Don't roll back yet: {too_small} is too small to take all traffic");
-        return line(&problem) + &line(advice);
+        let problem = format!("{too_small} may be too small to take all traffic");
+        return Some(line(&problem) + &line(advice));
     }
 
     let worse = controls(rollout, |target| {
         let analysis = target.analysis.as_ref();
         analysis.is_some_and(|analysis| !analysis.control_problem.is_empty())
     });
-    if !worse.is_empty() {
-        return line(&format!(
-            "Rolling back may be harmful, because {worse} is doing worse"
-        ));
+    if worse.is_empty() {
+        return None;
     }
-
-    // Until a rollout ends, rolling back one of its canaries rolls back all of them.
-    let targets = if has_ended(rollout) {
-        releases(rollout)
-    } else {
-        release(rollout)
-    };
-    suggest("To roll back", &format!("rollback {targets}"))
+    Some(line(&format!(
+        "Rolling back may be harmful, because {worse} is doing worse"
+    )))
 }
 
 /// Says when a completed rollout's controls will be torn down, or how to do it.
@@ -151,7 +148,10 @@ fn render_teardown(rollout: &Rollout) -> String {
 
     let mut text = String::new();
     if rollout.plan().teardown_after.is_none() {
-        for target in rollout.targets.iter().filter(|each| each.can_roll_back) {
+        // If an operator has since switched back, the old release is serving again.
+        let is_replaced = |each: &&RolloutTarget| each.basis_points == TOTAL_BASIS_POINTS;
+        let replaced = rollout.targets.iter().filter(is_replaced);
+        for target in replaced.filter(|each| each.can_roll_back) {
             for control in &target.controls {
                 let teardown = format!("teardown {} {control}", target.service);
                 text += &suggest("To stop the old release", &teardown);
@@ -168,14 +168,6 @@ fn line(text: &str) -> String {
 fn suggest(purpose: &str, arguments: &str) -> String {
     let command = format!("trimtab {arguments}");
     with_command(" ", PLAIN, &format!("{purpose}:"), &command)
-}
-
-/// Names every canary as a command would, such as "catalog v42" or "cart=v17 catalog=v42".
-fn releases(rollout: &Rollout) -> String {
-    match rollout.targets.len() {
-        1 => release(rollout),
-        _ => canaries(rollout),
-    }
 }
 
 /// Lists the selected targets' controls, such as "v41" or "cart v16, catalog v41".
@@ -224,19 +216,46 @@ catalog v42 held at 25%
     }
 
     #[test]
-    fn no_rollback_is_suggested_while_the_old_release_is_too_small() {
+    fn rollback_to_a_small_release_comes_with_a_warning() {
         let mut held = held();
         held.targets[0].can_roll_back = false;
-        let warning = "  Don't roll back yet: v41 is too small to take all traffic
-  Restore its instances first";
+        let warning = "  v41 may be too small to take all traffic\n  Restore its instances first";
+        let rollback = "  To roll back anyway: trimtab rollback catalog v42\n";
         let shown = plain(&held);
-        assert!(shown.ends_with(&format!("{warning}\n")), "{shown}");
+        assert!(
+            shown.ends_with(&format!("{warning}\n{rollback}")),
+            "{shown}"
+        );
 
         held.plan.as_mut().unwrap().is_bake = true;
         let shown = plain(&held);
-        let end = format!("{warning}, or use `trimtab shift` to go back in steps\n");
+        let end = format!("{warning}, or use `trimtab shift` to go back in steps\n{rollback}");
         assert!(shown.ends_with(&end), "{shown}");
-        assert!(!shown.contains("trimtab rollback"), "{shown}");
+    }
+
+    #[test]
+    fn rollback_names_every_service() {
+        let mut held = held();
+        held.targets.push(RolloutTarget {
+            service: "cart".into(),
+            ..held.targets[0].clone()
+        });
+        let shown = plain(&held);
+        assert!(
+            shown.ends_with("rollback catalog=v42 cart=v42\n"),
+            "{shown}"
+        );
+    }
+
+    #[test]
+    fn old_release_is_not_offered_for_teardown_once_it_serves_again() {
+        let mut completed = rollout();
+        completed.set_state(RolloutState::Completed);
+        completed.targets[0].basis_points = TOTAL_BASIS_POINTS;
+        assert!(plain(&completed).contains("trimtab teardown catalog v41"));
+
+        completed.targets[0].basis_points = 0;
+        assert!(!plain(&completed).contains("teardown"));
     }
 
     #[test]

@@ -112,9 +112,14 @@ fn held_bake_warns_against_rolling_back_to_a_shrunken_release() {
     let timed_out = releases.expect(HELD, "bake catalog v2 --for 10m --restart --timeout 2s");
     for done in [held, timed_out] {
         let printed = done.stdout + &done.stderr;
-        let advice = ["v1 is too small to take all traffic", "Restore", "in steps"];
+        let advice = [
+            "v1 may be too small",
+            "Restore",
+            "in steps",
+            "roll back anyway",
+        ];
         assert_contains_in_order(&printed, &advice);
-        assert!(!printed.contains("trimtab rollback"), "{printed}");
+        assert_eq!(printed.matches("trimtab rollback").count(), 1, "{printed}");
         assert!(!printed.contains("rollout abort"), "{printed}");
     }
 }

@@ -140,7 +140,7 @@ fn abort_without_a_ready_control_needs_force() {
     releases.expect(0, "rollout start catalog v2");
     assert_eq!(releases.instances.remove(0).terminate(), Some(0));
     let printed = releases.expect(0, "rollout status catalog").stdout;
-    assert_contains_in_order(&printed, &["v1 is too small to take all traffic"]);
+    assert_contains_in_order(&printed, &["v1 may be too small to take all traffic"]);
     releases.expect_error(3, "not_ready", "rollout abort catalog");
     releases.expect(0, "rollout abort catalog --force");
 }
