@@ -12,7 +12,7 @@ const QUEUEING_FACTOR: f64 = 4.0;
 /// How many responses an average needs before it can serve as a baseline.
 const BASELINE_SAMPLES_MIN: u32 = 10;
 
-/// How long a baseline is kept after its last use.
+/// How long a baseline is kept after the last accepted offer.
 const BASELINE_RETENTION: Duration = Duration::from_secs(30);
 
 /// An exponentially weighted moving average (EWMA) of an endpoint's latency, decayed by time.
@@ -87,7 +87,7 @@ impl LatencyAverage {
 
     /// Offers the endpoint extra traffic, and returns `false` if it has begun to queue requests.
     ///
-    /// The first offer saves the average as a baseline, which stays fixed while offers continue.
+    /// The first offer saves the average as a baseline, which is kept while offers are accepted.
     /// It's compared with the latest response, because the average lags a growing queue by seconds.
     pub(crate) fn accepts_extra_traffic(&self, now: Instant) -> bool {
         let mut guard = self.lock();
@@ -102,12 +102,15 @@ impl LatencyAverage {
             Some(baseline) if now < baseline.expires_at => baseline.seconds,
             _ => average.seconds,
         };
+        if average.latest_seconds > seconds * QUEUEING_FACTOR {
+            return false;
+        }
+
         average.baseline = Some(Baseline {
             seconds,
             expires_at: now + BASELINE_RETENTION,
         });
-
-        average.latest_seconds <= seconds * QUEUEING_FACTOR
+        true
     }
 
     pub(crate) fn reset(&self) {
@@ -159,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn baseline_is_fixed_while_extra_traffic_is_offered() {
+    fn baseline_is_fixed_while_extra_traffic_is_accepted() {
         let (latency, started) = (LatencyAverage::default(), Instant::now());
         let respond = |seconds: std::ops::Range<u64>, latency_ms| {
             let accepted = seconds.filter(|second| {
@@ -172,9 +175,9 @@ mod tests {
 
         assert_eq!(respond(0..20, 10), 20);
         assert_eq!(respond(20..200, 30), 180);
-        assert_eq!(respond(200..400, 50), 0);
-        // After a quiet spell, the slower responses are the new normal.
-        assert_eq!(respond(500..520, 50), 20);
+        assert_eq!(respond(200..229, 50), 0);
+        // It's still slow without the extra traffic, so this is its new normal.
+        assert_eq!(respond(229..249, 50), 20);
     }
 
     #[test]
