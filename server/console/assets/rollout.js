@@ -34,18 +34,22 @@ export const isBake = ({ plan }) => Boolean(plan?.is_bake);
 /** @param {Rollout} rollout */
 const signalsOf = ({ targets }) => targets.flatMap((target) => target.analysis?.signals ?? []);
 
-/** @type {(rollout: Rollout, verdict: string) => boolean} */
-const hasServiceVerdict = (rollout, verdict) =>
-  signalsOf(rollout).some((signal) => signal.name === 'service' && signal.verdict === verdict);
+/** @param {Rollout} rollout */
+const serviceVerdicts = (rollout) =>
+  signalsOf(rollout)
+    .filter(({ name }) => name === 'service')
+    .map(({ verdict }) => verdict);
 
 /**
  * Whether the service is worse than its baseline. The cause alone doesn't tell, because it remains
  * while a rollout that stepped back is recovering.
  * @param {Rollout} rollout
  */
-const isDegraded = (rollout) =>
-  rollout.cause === 'service_worse' &&
-  (rollout.state === 'completed' || !hasServiceVerdict(rollout, 'pass'));
+function isDegraded(rollout) {
+  const verdicts = serviceVerdicts(rollout);
+  const hasRecovered = verdicts.length > 0 && verdicts.every((verdict) => verdict === 'pass');
+  return rollout.cause === 'service_worse' && (rollout.state === 'completed' || !hasRecovered);
+}
 
 /** @param {string[]} names */
 const distinct = (names) => [...new Set(names)].join(', ');
@@ -123,12 +127,19 @@ export function outlook(rollout) {
   const canary = distinct(targets.map((target) => target.canary));
   const control = distinct(targets.flatMap((target) => target.controls));
 
+  const isControlWorse = targets.some((target) => target.analysis?.control_problem);
+
   if (state === 'held')
-    return ['Waiting for you to roll back or promote', 'unless the problem clears'];
-  if (state === 'paused')
-    return cause === 'check'
-      ? ['Continues', "once the deploy job's check passes"]
-      : ['Continues', 'when you resume or promote it'];
+    return isControlWorse
+      ? ['Waiting for you to decide', `but ${control} is doing worse than ${canary}`]
+      : ['Waiting for you to roll back or promote', 'unless the problem clears'];
+  if (state === 'paused') {
+    const until =
+      cause === 'check' ? "the deploy job's check passes" : 'you resume or promote it';
+    return plan?.report_only || isControlWorse
+      ? ['Paused', `until ${until}`]
+      : ['Paused', `until ${until}, but ${canary} can still be rolled back if it fails`];
+  }
   if (state !== 'progressing' && !rollout.can_step_back) return null;
 
   const hasSteppedBack = rollout.stepped_back_from_basis_points !== null;
@@ -140,18 +151,18 @@ export function outlook(rollout) {
     return null;
 
   if (plan?.report_only) return ['No automatic rollback', 'because --report-only is set'];
-  if (targets.some((target) => target.analysis?.control_problem))
+  if (isControlWorse)
     return ['No automatic rollback', `while ${control} is doing worse than ${canary}`];
 
   // The API doesn't list everything that can block a move, so none is promised unconditionally.
   if (step === 0)
-    return [`${canary} will be rolled back`, `if it proves worse and ${control} can take over`];
+    return [`${canary} will be rolled back`, `if it's at fault and ${control} can take over`];
   const isPossible = `${control} can take it`;
   if (!isDegraded(rollout))
     return [`Traffic moves back to ${control}`, `if ${canary} proves worse and ${isPossible}`];
 
   // A failed verdict means that the time is up, and the rollout is waiting for something else.
-  const when = hasServiceVerdict(rollout, 'inconclusive')
+  const when = serviceVerdicts(rollout).includes('inconclusive')
     ? ` within about ${duration(stepBackDelay(rollout))}`
     : '';
   return [

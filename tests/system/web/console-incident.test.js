@@ -101,7 +101,7 @@ test('the outlook only promises what the rollout can do', async (t) => {
             controls: ['v1'],
             analysis: {
               control_problem: problem,
-              signals: [{ name: 'service', verdict: service, metrics: [] }],
+              signals: [service, 'pass'].map((verdict) => ({ name: 'service', verdict, metrics: [] })),
             },
           },
         ],
@@ -115,12 +115,14 @@ test('the outlook only promises what the rollout can do', async (t) => {
     [{ plan: { step_time_ms: 1000 } }, /within about 12 s/],
     [{ service: 'fail' }, /^Traffic starts moving back to v1 if this continues and v1 can take/],
     [steppedBack, /^More traffic moves back to v1 within about 2 min/],
-    [{ ...steppedBack, step: 0 }, /^v2 will be rolled back if it proves worse/],
+    [{ ...steppedBack, step: 0 }, /^v2 will be rolled back if it's at fault/],
     [{ ...steppedBack, service: 'pass' }, /^v2 regains traffic if/],
     [{ ...steppedBack, service: 'pass', cause: 'analysis' }, /^Traffic moves back to v1 if/],
     [{ plan: { report_only: true } }, /^No automatic rollback because --report-only/],
     [{ problem: 'v1 is failing' }, /^No automatic rollback while v1 is doing worse/],
     [{ state: 'held' }, /^Waiting for you to roll back or promote/],
+    [{ state: 'held', problem: 'v1 is failing' }, /but v1 is doing worse than v2$/],
+    [{ state: 'paused' }, /^Paused until you resume .* v2 can still be rolled back/],
     [{ state: 'completed', can_step_back: true, service: 'pass' }, /^Traffic starts moving back/],
   ])
     assert.match(await outlook(rollout), expected);
