@@ -345,11 +345,6 @@ impl Registration {
         let _ = requested.wait_for(|requested| *requested).await;
     }
 
-    /// Returns `true` if the registry has asked the instance to shut down.
-    pub fn is_shutdown_requested(&self) -> bool {
-        *self.instance.lease.shutdown_requested.borrow()
-    }
-
     /// Waits until no replica is responding to keepalives, and returns the last error.
     ///
     /// The instance keeps receiving traffic during the outage, and keepalives resume when the

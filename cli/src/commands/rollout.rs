@@ -14,7 +14,6 @@ use crate::help;
 pub(crate) mod bake;
 mod check;
 mod confirmation;
-mod plan_file;
 mod progress;
 mod screen;
 mod start;

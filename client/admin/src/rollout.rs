@@ -63,7 +63,9 @@ pub struct Plan {
     pub check_timeout: Option<Duration>,
     /// Tear down the controls this long after the rollout completes, from 1 second to 30 days.
     pub teardown_after: Option<Duration>,
-    /// Start at the canary's current share and never go above it. See [`Plan::into_bake`].
+    /// Start at the canary's current share and never go above it.
+    ///
+    /// Only the signal settings, `bake` and `report_only` apply to a bake.
     pub is_bake: bool,
 }
 
@@ -244,51 +246,6 @@ impl AdminClient {
 // === impl Plan ===
 
 impl Plan {
-    /// Converts this to a bake plan, keeping only the options that apply to a bake: the signal
-    /// settings, `bake` and `report_only`.
-    pub fn into_bake(self) -> Plan {
-        Plan {
-            is_bake: true,
-            report_only: self.report_only,
-            bake: self.bake,
-            thresholds: self.thresholds,
-            if_no_data: self.if_no_data,
-            queries: self.queries,
-            allow_bypass: self.allow_bypass,
-            ignore: self.ignore,
-            ..Plan::default()
-        }
-    }
-
-    /// Fills in unset options from `other`. Lists aren't merged.
-    pub fn or(self, other: Plan) -> Plan {
-        fn or<T: Default + PartialEq>(value: T, fallback: T) -> T {
-            if value == T::default() {
-                fallback
-            } else {
-                value
-            }
-        }
-
-        Plan {
-            steps_basis_points: or(self.steps_basis_points, other.steps_basis_points),
-            step_time: or(self.step_time, other.step_time),
-            bake: or(self.bake, other.bake),
-            pause_at_basis_points: or(self.pause_at_basis_points, other.pause_at_basis_points),
-            pause_for_checks: or(self.pause_for_checks, other.pause_for_checks),
-            thresholds: or(self.thresholds, other.thresholds),
-            if_held: or(self.if_held, other.if_held),
-            if_no_data: or(self.if_no_data, other.if_no_data),
-            report_only: or(self.report_only, other.report_only),
-            queries: or(self.queries, other.queries),
-            allow_bypass: or(self.allow_bypass, other.allow_bypass),
-            ignore: or(self.ignore, other.ignore),
-            check_timeout: or(self.check_timeout, other.check_timeout),
-            teardown_after: or(self.teardown_after, other.teardown_after),
-            is_bake: or(self.is_bake, other.is_bake),
-        }
-    }
-
     fn to_wire(&self) -> Result<wire::RolloutPlan, Error> {
         Ok(wire::RolloutPlan {
             steps_basis_points: self.steps_basis_points.clone(),

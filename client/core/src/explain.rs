@@ -1,14 +1,11 @@
 //! Diagnostics that show which instances receive traffic, and why the others don't.
 //!
-//! Call `Balancer::explain` in `trimtab-client` to take a snapshot, which you can print as a table
-//! or serialize.
+//! Call `Balancer::explain` in `trimtab-client` to take a snapshot, which you can print as a table.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-use serde::Serialize;
 
 use crate::balance::endpoint::{Connection, Endpoint};
 use crate::balance::endpoint_group::Locality;
@@ -16,13 +13,12 @@ pub use crate::balance::endpoint_stats::ConnectionState;
 pub use crate::balance::fallback::FallbackLevel;
 use crate::balance::picker::Picker;
 use crate::policy::Policy;
-use crate::serde_helpers;
 use crate::view::{Group, Instance, InstanceStatus};
 
 /// A snapshot of this process's load balancing state for one service.
 ///
-/// Use `Display` for a human-readable table, or `Serialize` for structured output.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+/// Use `Display` for a human-readable table.
+#[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Explanation {
     /// The service name.
@@ -38,7 +34,7 @@ pub struct Explanation {
 }
 
 /// A group's configured weight, effective share and instances.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct GroupExplanation {
     /// The group name.
@@ -56,8 +52,7 @@ pub struct GroupExplanation {
 }
 
 /// An unusual condition that affects a group's traffic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Note {
     /// The group has weight, but none of its eligible instances is connected or connecting.
@@ -73,7 +68,7 @@ pub enum Note {
 }
 
 /// An instance's state, and whether this process sends it traffic.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct InstanceExplanation {
     /// The instance ID, which is unique within the service.
@@ -102,20 +97,14 @@ pub struct InstanceExplanation {
     pub in_flight: u32,
     /// A moving average of the time to response headers, which decays while the instance is idle.
     ///
-    /// This is `None` until the first response after each connect or reconnect. Serialized as
-    /// `latency_ms`, with up to three decimal places.
-    #[serde(
-        rename = "latency_ms",
-        serialize_with = "serde_helpers::milliseconds_or_null"
-    )]
+    /// This is `None` until the first response after each connect or reconnect.
     pub latency: Option<Duration>,
     /// Whether the instance receives traffic, and if not, why.
     pub verdict: Verdict,
 }
 
 /// Whether an instance receives traffic, or the first reason that it doesn't.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {
     /// The instance is receiving traffic.

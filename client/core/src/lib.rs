@@ -30,7 +30,6 @@ pub mod outcome;
 pub mod policy;
 pub mod response_features;
 mod rules;
-mod serde_helpers;
 pub mod sticky;
 pub mod view;
 pub mod watch;

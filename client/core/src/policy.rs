@@ -7,10 +7,6 @@ use std::fmt;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use serde::Serialize;
-
-use crate::serde_helpers;
-
 /// Upper bound for [`Policy::subset_size`].
 pub const SUBSET_SIZE_MAX: u32 = 10_000;
 /// Upper bound for [`Policy::slow_start`] (one hour).
@@ -23,7 +19,7 @@ pub const BASE_EJECTION_MAX: Duration = Duration::from_secs(3_600);
 /// A route's load balancing settings.
 ///
 /// This type doesn't validate its fields. Callers clamp any out-of-range values that they receive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Policy {
     /// Where traffic goes when no weighted group is reachable. Defaults to
     /// [`FallbackPolicy::Dark`].
@@ -39,19 +35,14 @@ pub struct Policy {
     /// The period over which traffic to a new instance ramps up, at most [`SLOW_START_MAX`].
     ///
     /// The instance starts at a tenth of its capacity and grows in equal steps. Defaults to zero,
-    /// which disables slow start. Serialized as `slow_start_ms`.
-    #[serde(
-        rename = "slow_start_ms",
-        serialize_with = "serde_helpers::milliseconds"
-    )]
+    /// which disables slow start.
     pub slow_start: Duration,
     /// Outlier detection settings.
     pub outliers: OutlierPolicy,
 }
 
 /// Where traffic goes when no weighted group is reachable. Rolled-back groups are never used.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum FallbackPolicy {
     /// Fail requests instead of falling back.
     None,
@@ -73,8 +64,7 @@ impl fmt::Display for FallbackPolicy {
 }
 
 /// How a caller picks an endpoint within a group. Every algorithm accounts for instance capacity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Balancing {
     /// Picks the less loaded of two random endpoints, based on in-flight requests, latency and
@@ -99,7 +89,7 @@ impl fmt::Display for Balancing {
 }
 
 /// Controls when a caller ejects a failing instance, and for how long. The defaults match Envoy's.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OutlierPolicy {
     /// Whether outlier detection is enabled. Defaults to `true`.
     pub enabled: bool,
@@ -118,11 +108,7 @@ pub struct OutlierPolicy {
     /// Each repeat ejection grows by this amount, up to 5 minutes (or the base duration, if that's
     /// longer). Up to 10% jitter is then added.
     ///
-    /// Zero selects the default of 30 seconds. Serialized as `base_ejection_ms`.
-    #[serde(
-        rename = "base_ejection_ms",
-        serialize_with = "serde_helpers::milliseconds"
-    )]
+    /// Zero selects the default of 30 seconds.
     pub base_ejection: Duration,
 }
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Extensions, request};
-use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The number of buckets. Each corresponds to one basis point of route weight.
@@ -26,9 +25,8 @@ pub struct StickyKey {
 /// A number from 0 to 9999 that selects a request's group. Keys hash evenly across all [`BUCKETS`].
 ///
 /// If a request's extensions contain both a `Bucket` and a [`StickyKey`], the bucket selects the
-/// group. Serializes as a number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-#[serde(transparent)]
+/// group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Bucket(u16);
 
 /// A request's sticky key and bucket. Both are unset by default.

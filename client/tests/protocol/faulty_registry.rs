@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -207,7 +208,7 @@ async fn shutdown_request_for_another_lease_is_ignored() {
     let registration = start(&server).await;
     let often = || faulty.renewed.lock().unwrap().len() >= 3;
     until("three shutdown requests for lease 7", often).await;
-    assert!(!registration.is_shutdown_requested());
+    assert!(registration.shutdown_requested().now_or_never().is_none());
     faulty.retires.store(1, Ordering::SeqCst);
     registration.shutdown_requested().await;
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::net::TcpListener;
 use trimtab_client::{Client, Error, Readiness, RegistrationBuilder};
 use trimtab_testing::{Clients, FakeRegistry, InstanceStatus};
@@ -106,7 +107,8 @@ async fn shutdown_request_only_reaches_the_retired_instance() {
     let leaving = instance(&client, "b").start().await.unwrap();
     registry.retire("catalog", "b");
     leaving.shutdown_requested().await;
-    assert!(leaving.is_shutdown_requested() && !staying.is_shutdown_requested());
+    assert!(leaving.shutdown_requested().now_or_never().is_some());
+    assert!(staying.shutdown_requested().now_or_never().is_none());
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tonic::Request;
-use trimtab_client::explain::Verdict;
+use trimtab_client::explain::{FallbackLevel, Verdict};
 use trimtab_client::sticky::{Bucket, StickyKey};
 use trimtab_client::{Balancer, Client};
 use trimtab_proto::demo::v1::GetItemRequest;
@@ -131,7 +131,6 @@ async fn explain_shows_why_instances_are_skipped() {
     assert!((explanation.groups[0].share - 100.0).abs() < 1e-9);
     let table = explanation.to_string();
     assert!(table.contains("skipped: not connected"), "{table}");
-    let json = serde_json::to_value(&explanation).unwrap();
-    assert_eq!(json["groups"][0]["instances"][0]["verdict"], "active");
-    assert_eq!(json["level"], "weighted");
+    assert_eq!(a.verdict, Verdict::Active);
+    assert_eq!(explanation.level, FallbackLevel::Weighted);
 }

@@ -7,7 +7,6 @@ use trimtab_admin::args::SignalArgs;
 use trimtab_admin::rollout::{Plan, Start};
 use trimtab_proto::v1::{GroupRef, StartRolloutResponse};
 
-use super::plan_file::PlanFileArgs;
 use super::{screen, wait};
 use crate::args::{RecordArgs, positive_duration};
 use crate::change;
@@ -30,14 +29,9 @@ Exit codes:
 
 Examples:
   trimtab bake catalog v42 --for 5m
-  trimtab bake catalog v42 --for 30m --threshold latency=1.5x
-  trimtab bake catalog v42 --plan plan.toml       the signals and the bake time of this file";
-
-const PLAN_HELP: &str = "Plan file, as for `rollout start`. A bake uses its bake time, signals and \
-    report_only setting. Flags override the file";
+  trimtab bake catalog v42 --for 30m --threshold latency=1.5x";
 
 #[derive(Debug, Args)]
-#[command(mut_arg("plan_file", |arg| arg.help(PLAN_HELP).help_heading(None)))]
 pub(crate) struct BakeArgs {
     /// Service name
     service: String,
@@ -58,9 +52,6 @@ pub(crate) struct BakeArgs {
     restart: bool,
 
     #[command(flatten)]
-    file: PlanFileArgs,
-
-    #[command(flatten)]
     signals: SignalArgs,
 
     #[command(flatten)]
@@ -68,17 +59,17 @@ pub(crate) struct BakeArgs {
 }
 
 pub(crate) async fn run(args: &BakeArgs, context: &Context) -> Result<(), CliError> {
-    let from_flags = Plan {
-        bake: args.time,
-        report_only: args.report_only,
-        ..args.signals.plan()
-    };
     let start = Start {
         canaries: vec![GroupRef {
             service: args.service.clone(),
             group: args.group.clone(),
         }],
-        plan: from_flags.or(args.file.read()?).into_bake(),
+        plan: Plan {
+            is_bake: true,
+            bake: args.time,
+            report_only: args.report_only,
+            ..args.signals.plan()
+        },
         restart: args.restart,
     };
 

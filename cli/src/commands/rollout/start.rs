@@ -9,7 +9,6 @@ use trimtab_admin::rollout::{Plan, Start};
 use trimtab_proto::v1::{GroupRef, Rollout};
 
 use super::check::CheckArgs;
-use super::plan_file::PlanFileArgs;
 use super::{confirmation, screen, wait};
 use crate::args::{RecordArgs, RequestIdArgs, WaitingArgs, positive_duration, service_groups};
 use crate::change;
@@ -28,7 +27,7 @@ command joins it and leaves its plan unchanged.
 Examples:
   trimtab rollout start catalog v42
   trimtab rollout start catalog=v42 cart=v17 --reason 'release 42' --timeout 45m
-  trimtab rollout start catalog v42 --plan plan.toml --no-wait
+  trimtab rollout start catalog v42 --no-wait
   trimtab rollout start catalog v42 --steps 10%,50% --bake 5m --pause-at 10%
   trimtab rollout start catalog v42 --threshold latency=1.5x --ignore 'success-rate:GET /old'
   trimtab rollout start catalog v42 --check ./smoke-test";
@@ -56,9 +55,6 @@ pub(super) struct StartArgs {
 
     #[command(flatten)]
     check: CheckArgs,
-
-    #[command(flatten)]
-    file: PlanFileArgs,
 
     #[command(flatten)]
     plan: PlanArgs,
@@ -156,7 +152,7 @@ impl StartArgs {
             plan: Plan {
                 pause_for_checks: self.check.is_set(),
                 check_timeout: self.check_timeout,
-                ..self.plan.plan().or(self.file.read()?)
+                ..self.plan.plan()
             },
             restart: self.restart,
         })

@@ -1,6 +1,4 @@
-//! Tests plan files and default behavior, which must be the same with or without a terminal.
-
-use std::fs;
+//! Tests plan flags and default behavior, which must be the same with or without a terminal.
 
 use serde_json::json;
 
@@ -49,16 +47,13 @@ fn steps_may_end_with_100_percent() {
 }
 
 #[test]
-fn flags_override_plan_file() {
+fn flags_set_steps_and_durations() {
     let releases = Releases::new(CATALOG);
-    let file = releases.registry.temp_path("plan.toml");
-    let text = "steps = [5, 50]\nstep_time = '2m'\nbake = '15m'\nignore = ['response-size']\n";
-    fs::write(&file, text).unwrap();
-
     releases.expect(
         0,
-        &format!("rollout start catalog v2 --plan {file} --bake 20m"),
+        "rollout start catalog v2 --steps 5,50 --step-time 2m --bake 20m --ignore response-size",
     );
+
     let plan = &releases.rollout()["plan"];
     assert_eq!(plan["steps_basis_points"], json!([500, 5_000]));
     assert_eq!(plan["step_time_ms"], 120e3);
@@ -88,25 +83,6 @@ fn signal_flags_become_typed_plan_rules() {
         plan["ignore"],
         json!([{"signal": "success-rate", "scope": "/shop.Cart/Get"}])
     );
-}
-
-#[test]
-fn invalid_plan_file_changes_nothing() {
-    let releases = Releases::new(CATALOG);
-    let file = releases.registry.temp_path("plan.toml");
-    let errors = [
-        ("step = '5%'", "unknown key `step`"),
-        ("force = true", "unknown key `force`"),
-        ("bake = 'soon'", "invalid value 'soon'"),
-        ("bake = ", "line 1"),
-    ];
-
-    for (text, problem) in errors {
-        fs::write(&file, text).unwrap();
-        let rejected = releases.expect(2, &format!("rollout start catalog v2 --plan {file}"));
-        assert_contains_in_order(&rejected.stderr, &["plan.toml", problem]);
-    }
-    assert_eq!(releases.weights("catalog"), only("v1"));
 }
 
 #[test]

@@ -4,8 +4,6 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
-
 use crate::balance::error_rate::ErrorRate;
 use crate::balance::latency::LatencyAverage;
 use crate::balance::outlier_counters::OutlierCounters;
@@ -13,8 +11,7 @@ use crate::balance::outlier_counters::OutlierCounters;
 /// The state of this process's connection to an instance.
 ///
 /// Requests are only sent in the `Connected` state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConnectionState {
     /// Opening the first connection, or replacing one that the server closed gracefully. The

@@ -4,8 +4,6 @@
 use std::fmt;
 use std::sync::Arc;
 
-use serde::Serialize;
-
 use crate::balance::endpoint_stats::{ConnectionState, EndpointStats};
 use crate::policy::FallbackPolicy;
 use crate::view::GroupState;
@@ -61,8 +59,7 @@ pub(crate) struct Fallback {
 ///
 /// Levels are listed in order of preference. Traffic goes to the first level that has a reachable
 /// group and is allowed by the route's policy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FallbackLevel {
     /// Groups with weight in the route.

@@ -236,11 +236,6 @@ impl<T> Picker<T> {
         &self.fallback
     }
 
-    /// Returns the kind of group that is receiving traffic.
-    pub fn fallback_level(&self) -> FallbackLevel {
-        self.fallback.level
-    }
-
     /// Returns `true` if a request that finds no endpoint should wait rather than fail.
     ///
     /// Waiting makes sense before the first view, while a connection is being opened, or when all

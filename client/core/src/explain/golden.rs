@@ -1,4 +1,4 @@
-//! Golden tests for `explain` output.
+//! Golden test for `explain` output.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -156,30 +156,20 @@ fn explanation() -> Explanation {
     picker.explain("catalog", now)
 }
 
-/// Compares `text` with a golden file, or updates the file if `TRIMTAB_BLESS` is set.
-fn assert_golden(name: &str, text: &str) {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
-        .join("src/explain")
-        .join(name);
+/// Set `TRIMTAB_BLESS` to update the golden file.
+#[test]
+fn table_matches_golden_file() {
+    let table = format!("{}\n", explanation());
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/explain/golden.txt");
     if std::env::var_os("TRIMTAB_BLESS").is_some() {
-        std::fs::write(&path, text).unwrap();
+        std::fs::write(&path, &table).unwrap();
     }
+
     let golden = std::fs::read_to_string(&path).unwrap();
     assert_eq!(
-        text,
+        table,
         golden,
         "set TRIMTAB_BLESS=1 to update {}",
         path.display()
     );
-}
-
-#[test]
-fn table_matches_golden_file() {
-    assert_golden("golden.txt", &format!("{}\n", explanation()));
-}
-
-#[test]
-fn json_matches_golden_file() {
-    let json = serde_json::to_string_pretty(&explanation()).unwrap();
-    assert_golden("golden.json", &format!("{json}\n"));
 }
