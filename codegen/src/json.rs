@@ -37,7 +37,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("PromoteReplicaResponse.members", "flatten"),
     ("ReadmitReplicaResponse.members", "flatten"),
     ("RemoveReplicaResponse.members", "flatten"),
-    // Match the JSON representation of `trimtab_client::policy::Policy`.
+    // Match the fields of `trimtab_client::policy::Policy`.
     (
         "OutlierPolicy.disabled",
         r#"rename = "enabled", serialize_with = "crate::json::negated""#,
@@ -56,7 +56,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 /// Enums that serialize in kebab case to match their CLI flag values.
 pub(super) const KEBAB_CASE: &[&str] = &["Balancing"];
 
-/// Messages and enums that the HTTP API also accepts as input.
+/// Messages and enums that are also read from JSON: HTTP request bodies and the rule test vectors.
 const DESERIALIZABLE: &[&str] = &[
     "IfHeld",
     "IfNoData",

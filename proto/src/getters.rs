@@ -21,7 +21,6 @@ macro_rules! parsed {
 
 parsed! {
     duration::parse => Duration;
-    LaggingCaller { lag }
     DescribeResponse { window, settles_within, registers_within, gone_for }
     GroupStatus { latency_p50, latency_p99, latency_estimate, streams_end_within, gone_for }
     MassExpiry { age, ends_in }

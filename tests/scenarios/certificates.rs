@@ -10,8 +10,8 @@ use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::watch_response::Kind;
 use trimtab_proto::v1::{
-    AlarmKind, DeregisterRequest, GroupWeight, Instance, InstanceStatus, KeepaliveRequest,
-    KnownRoute, LeaseRef, ListServicesRequest, RegisterRequest, Route,
+    AcksRequest, AlarmKind, DeregisterRequest, GroupWeight, Instance, InstanceStatus,
+    KeepaliveRequest, KnownRoute, LeaseRef, ListServicesRequest, RegisterRequest, Route,
 };
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::cluster::{Cluster, address_of};
@@ -66,10 +66,15 @@ async fn ack_counts_only_for_the_identity_that_sent_it() {
     )
     .await;
     assert_eq!(status.callers, 2);
-    let behind = status
-        .lagging_callers
-        .iter()
-        .map(|caller| &*caller.caller_id);
+
+    let request = AcksRequest {
+        services: vec!["catalog".to_owned()],
+        revision: status.route_revision,
+    };
+    let response = cluster.routing(1).acks(request).await.expect("acks");
+    let acks = response.into_inner().message().await.expect("no error");
+    let laggards = acks.expect("a response").laggards;
+    let behind = laggards.iter().map(|caller| &*caller.caller_id);
     let expected = ["w1 of spiffe://trimtab/service/web"];
     assert_eq!(behind.collect::<Vec<_>>(), expected);
 

@@ -1,10 +1,9 @@
 //! Status reporting for many services and for lagging callers.
 
-use std::time::Duration;
-
 use trimtab_admin::change::{CanaryShare, ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_proto::v1::{
-    AlarmKind, DescribeAllResponse, Instance, InstanceStatus, RegisterRequest, ServiceHealth,
+    AcksRequest, AlarmKind, DescribeAllResponse, Instance, InstanceStatus, RegisterRequest,
+    ServiceHealth,
 };
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
@@ -63,15 +62,20 @@ async fn lagging_caller_is_reported_with_its_lag() {
         |status| !status.alarms.is_empty(),
     )
     .await;
-    let alarm = "callers are using an outdated route: \"web-3-name\" for ";
-    assert!(
-        status.alarms[0].message.starts_with(alarm),
-        "{:?}",
-        status.alarms
-    );
-    let behind = &status.lagging_callers[0];
-    assert_eq!(behind.revision, view.revision);
-    assert!(behind.lag() >= Some(Duration::from_secs(2)));
+    let message = &status.alarms[0].message;
+    let lag_seconds = message
+        .strip_prefix("callers are using an outdated route: \"web-3-name\" for ")
+        .and_then(|lag| lag.strip_suffix(" s")?.parse::<u64>().ok());
+    assert!(lag_seconds >= Some(2), "{:?}", status.alarms);
+
+    let request = AcksRequest {
+        services: vec!["catalog".to_owned()],
+        revision: status.route_revision,
+    };
+    let response = cluster.routing(1).acks(request).await.expect("acks");
+    let acks = response.into_inner().message().await.expect("no error");
+    let laggards = acks.expect("a response").laggards;
+    assert_eq!(laggards[0].revision, view.revision);
 }
 
 #[tokio::test(flavor = "multi_thread")]

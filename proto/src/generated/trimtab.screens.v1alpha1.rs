@@ -28,16 +28,6 @@ pub struct Overview {
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct InstanceList {
-    #[prost(message, repeated, tag = "1")]
-    pub instances: ::prost::alloc::vec::Vec<super::super::v1::InstanceDetail>,
-    #[prost(message, repeated, tag = "2")]
-    pub drained: ::prost::alloc::vec::Vec<super::super::v1::DrainedInstance>,
-    #[prost(bool, tag = "3")]
-    pub possibly_stale: bool,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CallerList {
     #[prost(message, repeated, tag = "1")]
     pub callers: ::prost::alloc::vec::Vec<CallerDetail>,

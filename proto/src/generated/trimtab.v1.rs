@@ -3068,34 +3068,32 @@ pub struct DescribeResponse {
     #[serde(rename = "settles_within_ms", serialize_with = "crate::json::milliseconds")]
     pub settles_within: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, repeated, tag = "18")]
-    pub lagging_callers: ::prost::alloc::vec::Vec<LaggingCaller>,
-    #[prost(message, repeated, tag = "19")]
     pub drained: ::prost::alloc::vec::Vec<DrainedInstance>,
-    #[prost(message, optional, tag = "20")]
+    #[prost(message, optional, tag = "19")]
     pub fallback_route: ::core::option::Option<Route>,
-    #[prost(message, optional, tag = "21")]
+    #[prost(message, optional, tag = "20")]
     #[serde(
         rename = "registers_within_ms",
         serialize_with = "crate::json::milliseconds"
     )]
     pub registers_within: ::core::option::Option<::prost_types::Duration>,
-    #[prost(string, repeated, tag = "22")]
+    #[prost(string, repeated, tag = "21")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(enumeration = "ServiceHealth", tag = "23")]
+    #[prost(enumeration = "ServiceHealth", tag = "22")]
     #[serde(serialize_with = "crate::json::name::<crate::v1::ServiceHealth, _, _>")]
     pub health: i32,
-    #[prost(message, optional, tag = "24")]
+    #[prost(message, optional, tag = "23")]
     pub totals: ::core::option::Option<ServiceTotals>,
-    #[prost(message, optional, tag = "25")]
+    #[prost(message, optional, tag = "24")]
     #[serde(rename = "gone_for_ms", serialize_with = "crate::json::milliseconds")]
     pub gone_for: ::core::option::Option<::prost_types::Duration>,
-    #[prost(message, optional, tag = "26")]
+    #[prost(message, optional, tag = "25")]
     pub rollout: ::core::option::Option<Rollout>,
-    #[prost(message, repeated, tag = "27")]
+    #[prost(message, repeated, tag = "26")]
     pub unsupported: ::prost::alloc::vec::Vec<UnsupportedSetting>,
-    #[prost(message, optional, tag = "28")]
+    #[prost(message, optional, tag = "27")]
     pub reported_route: ::core::option::Option<Route>,
-    #[prost(message, optional, tag = "29")]
+    #[prost(message, optional, tag = "28")]
     pub deploy: ::core::option::Option<Deploy>,
 }
 #[derive(serde::Serialize)]
@@ -3166,23 +3164,6 @@ pub struct DescribeAllResponse {
     pub possibly_stale: bool,
     #[prost(message, repeated, tag = "4")]
     pub alarms: ::prost::alloc::vec::Vec<Alarm>,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LaggingCaller {
-    #[prost(string, tag = "1")]
-    pub caller_id: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub kind: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "4")]
-    pub replica_id: u64,
-    #[prost(uint64, tag = "5")]
-    pub revision: u64,
-    #[prost(message, optional, tag = "6")]
-    #[serde(rename = "lag_ms", serialize_with = "crate::json::milliseconds")]
-    pub lag: ::core::option::Option<::prost_types::Duration>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -55,7 +55,6 @@ static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
     grpc("/trimtab.v1.Routing/Describe", Read, LongRead, READ_ACTION)
         .get("/api/v1/services/{service}", reads::service)
         .get("/api/v1/services/{service}/callers", reads::callers)
-        .get("/api/v1/services/{service}/instances", reads::instances)
         .get("/api/v1/services/{service}/load", reads::load),
     grpc("/trimtab.v1.Routing/DescribeAll", Read, LongRead, READ_ACTION)
         .get("/api/v1/services", reads::services)
@@ -67,9 +66,7 @@ static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
         "trimtab switch, canary, shift, policy or rules")
         .post("/api/v1/services/{service}/canary", changes::canary)
         .post("/api/v1/services/{service}/shift", changes::shift)
-        .post("/api/v1/services/{service}/switch", changes::switch)
-        .post("/api/v1/services/{service}/policy", changes::policy)
-        .post("/api/v1/services/{service}/rules", changes::rules),
+        .post("/api/v1/services/{service}/switch", changes::switch),
     grpc("/trimtab.v1.Routing/Rollback", Deploy, Change, "trimtab rollback")
         .post("/api/v1/services/{service}/rollback", changes::rollback),
     grpc("/trimtab.v1.Routing/Teardown", Deploy, Change, "trimtab teardown")
@@ -78,8 +75,7 @@ static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
         "trimtab instance drain or undrain")
         .post("/api/v1/services/{service}/instances/{instance}/drain", changes::drain)
         .post("/api/v1/services/{service}/instances/{instance}/undrain", changes::undrain),
-    grpc("/trimtab.v1.Routing/Forget", Operate, Change, "trimtab forget")
-        .post("/api/v1/services/{service}/forget", changes::forget),
+    grpc("/trimtab.v1.Routing/Forget", Operate, Change, "trimtab forget"),
 
     grpc("/trimtab.v1.Rollouts/GetRollout", Read, LongRead, READ_ACTION)
         .get("/api/v1/services/{service}/rollout", rollouts::get),

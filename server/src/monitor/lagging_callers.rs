@@ -4,12 +4,8 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use trimtab_proto::internal::v1::CallerAck;
-use trimtab_proto::v1::LaggingCaller;
 
 use crate::callers::cluster_acks::Acks;
-use crate::convert;
-
-const LISTED_MAX: usize = 100;
 
 /// A caller that is using an outdated route.
 #[derive(Debug)]
@@ -52,19 +48,6 @@ pub(super) fn lag(acked_revision: u64, changes: &[RevisionAge]) -> Option<Durati
         .filter(|change| change.revision > acked_revision)
         .min_by_key(|change| change.revision)?;
     Some(first_missed.age)
-}
-
-pub(crate) fn messages(lagging: &[CallerLag<'_>]) -> Vec<LaggingCaller> {
-    let listed = lagging.iter().take(LISTED_MAX);
-    let messages = listed.map(|CallerLag { caller, lag }| LaggingCaller {
-        caller_id: caller.caller_id.clone(),
-        name: caller.name.clone(),
-        kind: caller.kind.clone(),
-        replica_id: caller.replica,
-        revision: caller.revision,
-        lag: lag.map(convert::duration),
-    });
-    messages.collect()
 }
 
 #[cfg(test)]

@@ -216,19 +216,14 @@ test('a deployer sees buttons only for its services', async (t) => {
   assert.equal(await button(other, 'Drain').count(), 0);
 });
 
-test('a rule set over HTTP is displayed, then removed when its group is rolled back', async (t) => {
+test('a rule is displayed, then removed when its group is rolled back', async (t) => {
   await twoReleases('quote');
   const rule = {
     condition: { header: { name: 'x-tester', value: { exact: 'alice' } } },
     group: 'v2',
     fallback: false,
   };
-  const response = await fetch(`${proxy.origin}/api/v1/services/quote/rules`, {
-    method: 'POST',
-    headers: { authorization: `Bearer ${proxy.token}`, 'content-type': 'application/json' },
-    body: JSON.stringify({ rules: [rule] }),
-  });
-  assert.equal(response.status, 200, await response.text());
+  await registry.cli('rules', 'quote', '--header', 'x-tester=alice', '--to', 'v2');
   const rules = async () => (await registry.cli('status', 'quote')).route.rules;
   assert.deepEqual(await rules(), [rule]);
 

@@ -14,41 +14,23 @@ const ALLOWED = 'allowed';
  * metrics.
  */
 const RIGHTS = {
-  operator: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: ALLOWED, forget: ALLOWED },
-  deployer: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: ALLOWED, forget: 403 },
-  'deployer of another service': {
-    probe: ALLOWED,
-    metrics: ALLOWED,
-    read: ALLOWED,
-    change: 403,
-    forget: 403,
-  },
-  backup: { probe: ALLOWED, metrics: 403, read: 403, change: 403, forget: 403 },
-  source: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
-  reader: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
-  service: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
-  'no certificate': { probe: ALLOWED, metrics: 403, read: 403, change: 403, forget: 403 },
-  'anonymous allowed': {
-    probe: ALLOWED,
-    metrics: ALLOWED,
-    read: ALLOWED,
-    change: 403,
-    forget: 403,
-  },
-  'proxy of an operator': {
-    probe: 404,
-    metrics: 404,
-    read: ALLOWED,
-    change: ALLOWED,
-    forget: ALLOWED,
-  },
-  'proxy of a reader': { probe: 404, metrics: 404, read: ALLOWED, change: 403, forget: 403 },
-  'proxy without its token': { probe: 401, metrics: 401, read: 401, change: 401, forget: 401 },
-  'proxy with a wrong token': { probe: 401, metrics: 401, read: 401, change: 401, forget: 401 },
+  operator: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: ALLOWED },
+  deployer: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: ALLOWED },
+  'deployer of another service': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403 },
+  backup: { probe: ALLOWED, metrics: 403, read: 403, change: 403 },
+  source: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403 },
+  reader: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403 },
+  service: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403 },
+  'no certificate': { probe: ALLOWED, metrics: 403, read: 403, change: 403 },
+  'anonymous allowed': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403 },
+  'proxy of an operator': { probe: 404, metrics: 404, read: ALLOWED, change: ALLOWED },
+  'proxy of a reader': { probe: 404, metrics: 404, read: ALLOWED, change: 403 },
+  'proxy without its token': { probe: 401, metrics: 401, read: 401, change: 401 },
+  'proxy with a wrong token': { probe: 401, metrics: 401, read: 401, change: 401 },
 };
 const UNDESCRIBED = ['/', '/services/pay', '/cluster', '/assets/main.js', '/openapi.json'];
 const KINDS = { '/livez': 'probe', '/readyz': 'probe', '/metrics': 'metrics' };
-const REQUIRED_FIELDS = { rules: [], group: 'v2', weights: { v1: 5000, v2: 5000 }, capacity: 7 };
+const REQUIRED_FIELDS = { group: 'v2', weights: { v1: 5000, v2: 5000 }, capacity: 7 };
 
 let strict, lenient, proxy, clients, routes;
 
@@ -97,11 +79,7 @@ function routesOf(description) {
       const fields = Object.fromEntries(required.map((name) => [name, REQUIRED_FIELDS[name]]));
       // A teardown needs either `group` or `replaced_by`, so the schema requires neither.
       if (path.endsWith('/teardown')) fields.group = REQUIRED_FIELDS.group;
-      return {
-        path,
-        kind: path.endsWith('/forget') ? 'forget' : 'change',
-        json: { ...fields, redeploy: true },
-      };
+      return { path, kind: 'change', json: { ...fields, redeploy: true } };
     });
   });
   return [...described, ...UNDESCRIBED.map((path) => ({ path, kind: 'read' }))];
@@ -195,7 +173,7 @@ for (const name of ['operator', 'proxy of an operator']) {
       'text/plain',
     ];
     const earlier = await histories();
-    for (const route of routes.filter(({ kind }) => ['read', 'change', 'forget'].includes(kind))) {
+    for (const route of routes.filter(({ kind }) => ['read', 'change'].includes(kind))) {
       for (const headers of foreign) {
         assert.equal(
           await statusOf(client, route, headers),

@@ -2,7 +2,7 @@
 
 /** @import { Child } from '../dom.js' */
 /** @import { Tone } from '../parts.js' */
-/** @import { DescribeResponse, InstanceDetail, InstanceList } from 'trimtab-api' */
+/** @import { DescribeResponse, InstanceDetail } from 'trimtab-api' */
 import { drain, undrain } from '../actions.js';
 import { get, servicePath } from '../api.js';
 import { actionButton } from '../dialog.js';
@@ -40,8 +40,8 @@ const SORTING = sortingBy({
 
 /** @param {string} service */
 export function instancesTab(service) {
-  /** @type {Polled<InstanceList>} */
-  const complete = new Polled(5000, () => get(`${servicePath(service)}/instances`));
+  /** @type {Polled<DescribeResponse>} */
+  const complete = new Polled(5000, () => get(servicePath(service)));
   let [filter, offset] = ['', 0];
   /** @type {(text: string, first: number) => void} */
   const show = (text, first) => {

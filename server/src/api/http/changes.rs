@@ -1,5 +1,5 @@
-//! Handlers that change weights, rules, policies and instances. Their request fields are documented
-//! in `openapi.toml`.
+//! Handlers that change weights and instances. Their request fields are documented in
+//! `openapi.toml`.
 
 use std::collections::BTreeMap;
 
@@ -9,19 +9,15 @@ use serde::Deserialize;
 use trimtab_proto::v1::rollback_target::Undo;
 use trimtab_proto::v1::service_shift::Target;
 use trimtab_proto::v1::{
-    self, AdjustInstanceRequest, AdjustInstanceResponse, ForgetRequest, ForgetResponse,
-    GetRouteRequest, GroupWeight, RollbackRequest, RollbackResponse, RollbackTarget, ServiceShift,
-    ShiftRequest, ShiftResponse, TeardownRequest, TeardownResponse, Weights,
+    self, AdjustInstanceRequest, AdjustInstanceResponse, GroupWeight, RollbackRequest,
+    RollbackResponse, RollbackTarget, ServiceShift, ShiftRequest, ShiftResponse, TeardownRequest,
+    TeardownResponse, Weights,
 };
 
-use self::policy::Policy;
 use crate::api::Components;
-use crate::api::http::extract::{Change, Empty, Instance, millis};
+use crate::api::http::extract::{Change, Instance, millis};
 use crate::api::http::reads::JsonResult;
 use crate::net::admission::http_error::HttpError;
-use crate::raft::request::Priority;
-
-mod policy;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -47,13 +43,6 @@ pub(crate) struct Switch {
     #[serde(default)]
     with: BTreeMap<String, String>,
     min_ready: Option<u32>,
-    expected_route_revision: Option<u64>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Rules {
-    rules: Vec<v1::Rule>,
     expected_route_revision: Option<u64>,
 }
 
@@ -154,43 +143,6 @@ pub(crate) async fn switch(
     send_shifts(&components, change, shifts).await
 }
 
-pub(crate) async fn policy(
-    State(components): State<Components>,
-    change: Change<Policy>,
-) -> JsonResult<ShiftResponse> {
-    // Catch up first, so that omitted settings are filled in from the latest policy.
-    components.monitor.get_revision(Priority::High).await?;
-    let service = change.service.clone();
-    let current = components.monitor.get_route(GetRouteRequest { service })?;
-
-    let expected = change.body.expected_route_revision;
-    let shift = ServiceShift {
-        service: change.service.clone(),
-        policy: Some(
-            change
-                .body
-                .apply_to(current.route().policy.unwrap_or_default()),
-        ),
-        expected_route_revision: expected.or(Some(current.route_revision)),
-        ..ServiceShift::default()
-    };
-    send_shifts(&components, change, vec![shift]).await
-}
-
-pub(crate) async fn rules(
-    State(components): State<Components>,
-    change: Change<Rules>,
-) -> JsonResult<ShiftResponse> {
-    let rules = change.body.rules.clone();
-    let shift = ServiceShift {
-        service: change.service.clone(),
-        rules: Some(v1::Rules { rules }),
-        expected_route_revision: change.body.expected_route_revision,
-        ..ServiceShift::default()
-    };
-    send_shifts(&components, change, vec![shift]).await
-}
-
 async fn send_shifts<T>(
     components: &Components,
     change: Change<T>,
@@ -261,19 +213,6 @@ pub(crate) async fn teardown(
             .operations
             .teardown(change.client, request)
             .await?,
-    ))
-}
-
-pub(crate) async fn forget(
-    State(components): State<Components>,
-    change: Change<Empty>,
-) -> JsonResult<ForgetResponse> {
-    let request = ForgetRequest {
-        services: vec![change.service],
-        options: change.options,
-    };
-    Ok(Json(
-        components.operations.forget(change.client, request).await?,
     ))
 }
 

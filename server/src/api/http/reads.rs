@@ -13,7 +13,7 @@ use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
-use trimtab_proto::screens::v1alpha1::{CallerList, InstanceList, LoadHistory, Session, Timeline};
+use trimtab_proto::screens::v1alpha1::{CallerList, LoadHistory, Session, Timeline};
 use trimtab_proto::v1::{
     AcksRequest, AcksResponse, DescribeRequest, HistoryRequest, HistoryResponse, StatusResponse,
 };
@@ -157,27 +157,6 @@ pub(crate) async fn service(
     let is_long = description.instances.len() > LARGE_RESPONSE_THRESHOLD;
     Ok(long_work::run_maybe_long(is_long, || {
         Json(description).into_response()
-    }))
-}
-
-pub(crate) async fn instances(
-    State(components): State<Components>,
-    Service(service): Service,
-    _: Query<Empty>,
-) -> Result<Response, HttpError> {
-    let service = service.to_string();
-    let description = components
-        .monitor
-        .describe(DescribeRequest { service })
-        .await?;
-    let list = InstanceList {
-        instances: description.instances,
-        drained: description.drained,
-        possibly_stale: description.possibly_stale,
-    };
-    let is_long = list.instances.len() > LARGE_RESPONSE_THRESHOLD;
-    Ok(long_work::run_maybe_long(is_long, || {
-        Json(list).into_response()
     }))
 }
 

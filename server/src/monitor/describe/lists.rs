@@ -15,7 +15,7 @@ use super::Facts;
 use crate::callers::cluster_acks::ClusterAcks;
 use crate::convert;
 use crate::monitor::service_details::ServiceDetails;
-use crate::monitor::{lagging_callers, unsupported_settings};
+use crate::monitor::unsupported_settings;
 
 const THIRD_PARTY_CALLERS_MAX: usize = 100;
 const STATUSES_MAX: usize = 10;
@@ -48,9 +48,6 @@ pub(in crate::monitor) fn add(
     let callers: Vec<&CallerAck> = facts.callers.callers_of(&view.service).collect();
     description.unsupported = unsupported_settings::list(&view.route, &callers);
     description.unreachable_replicas = facts.acks.unreachable.iter().map(|id| id.0).collect();
-
-    let lagging = lagging_callers::list(&facts.acks, &details.stored.changes);
-    description.lagging_callers = lagging_callers::messages(&lagging);
 
     let third_party = third_party_callers(&view.service, &facts.callers);
     description.third_party_callers_total = third_party.len() as u32;
