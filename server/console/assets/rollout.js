@@ -134,8 +134,7 @@ export function outlook(rollout) {
       ? ['Waiting for you to decide', `but ${control} is doing worse than ${canary}`]
       : ['Waiting for you to roll back or promote', 'unless the problem clears'];
   if (state === 'paused') {
-    const until =
-      cause === 'check' ? "the deploy job's check passes" : 'you resume or promote it';
+    const until = cause === 'check' ? "the deploy job's check passes" : 'you resume or promote it';
     return plan?.report_only || isControlWorse
       ? ['Paused', `until ${until}`]
       : ['Paused', `until ${until}, but ${canary} can still be rolled back if it fails`];

@@ -247,7 +247,10 @@ def envoy(machine):
     summary = traffic.require_only("v41", "v43")
     require(get(8041) == "v41", "the teardown stopped a server that Trimtab didn't start")
     verdict = machine.json("rollout status catalog")["rollout"]["message"]
-    require("restarts" in verdict.partition("Not checked: ")[2], f"the verdict doesn't mention restarts: {verdict}")
+    require(
+        "restarts" in verdict.partition("Not checked: ")[2],
+        f"the verdict doesn't mention restarts: {verdict}",
+    )
 
     start_with_sidecar(machine, "v44", 8044, is_broken=True)
     with Traffic(NGINX):

@@ -101,7 +101,11 @@ test('the outlook only promises what the rollout can do', async (t) => {
             controls: ['v1'],
             analysis: {
               control_problem: problem,
-              signals: [service, 'pass'].map((verdict) => ({ name: 'service', verdict, metrics: [] })),
+              signals: [service, 'pass'].map((verdict) => ({
+                name: 'service',
+                verdict,
+                metrics: [],
+              })),
             },
           },
         ],
