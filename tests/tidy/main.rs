@@ -129,7 +129,6 @@ fn pure_crates_have_no_io_dependencies() {
         "prost",
         "prost-types",
         "rand",
-        "serde",
         "slab",
         "thiserror",
         "tracing",

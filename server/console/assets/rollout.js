@@ -155,10 +155,10 @@ export function outlook(rollout) {
 
   // The API doesn't list everything that can block a move, so none is promised unconditionally.
   if (step === 0)
-    return [`${canary} will be rolled back`, `if it's at fault and ${control} can take over`];
+    return [`${canary} may be rolled back`, `if it's at fault and ${control} can take over`];
   const isPossible = `${control} can take it`;
   if (!isDegraded(rollout))
-    return [`Traffic moves back to ${control}`, `if ${canary} proves worse and ${isPossible}`];
+    return [`Traffic may move back to ${control}`, `if ${canary} proves worse and ${isPossible}`];
 
   // A failed verdict means that the time is up, and the rollout is waiting for something else.
   const when = serviceVerdicts(rollout).includes('inconclusive')

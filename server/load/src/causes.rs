@@ -156,10 +156,11 @@ impl fmt::Display for LikelyCause {
 // === impl RecentChange ===
 
 impl RecentChange {
-    /// Returns the service's latest change, unless it predates the alarm by more than 10 minutes.
+    /// Returns the service's last change in the 10 minutes before the alarm fired, or else its
+    /// latest change since then.
     ///
     /// The change is context for the operator, and doesn't prove causation.
-    pub fn newest(
+    pub fn find(
         registry: &Registry,
         service: &ServiceName,
         alarm_fired_at: Timestamp,
@@ -169,12 +170,17 @@ impl RecentChange {
         let updates = service
             .other_changes()
             .filter(|change| change.kind == ChangeKind::RollingUpdate);
-        let change = updates
-            .chain(service.last_weight_change())
-            .max_by_key(|change| change.revision)?;
+        let weight_changes = service.history().filter(|change| change.changes_weights());
 
-        let is_recent = change.at.saturating_add(RECENT_CHANGE_WINDOW) >= alarm_fired_at;
-        is_recent.then(|| Self {
+        // A later change, such as a step back, is usually a reaction to the problem. Alarm times
+        // are rounded down to the second.
+        let fired_by = alarm_fired_at.saturating_add(Duration::from_secs(1));
+        let change = updates
+            .chain(weight_changes)
+            .filter(|change| change.at.saturating_add(RECENT_CHANGE_WINDOW) >= alarm_fired_at)
+            .max_by_key(|change| (change.at < fired_by, change.revision))?;
+
+        Some(Self {
             change: Arc::clone(change),
             age: now.saturating_duration_since(change.at),
         })

@@ -216,7 +216,7 @@ impl Controller {
                     }
 
                     let since = alarms.get(&cause.service)?.since;
-                    let change = RecentChange::newest(registry, &cause.service, since, now);
+                    let change = RecentChange::find(registry, &cause.service, since, now);
                     Some(Dependency { cause, change })
                 });
                 // A dependency that changed recently is the likeliest cause.

@@ -62,7 +62,7 @@ test('a bake that fails after the switch is explained', async (t) => {
   await t.test('the first line says what happens next', async () => {
     await card.getByText('stepped back from 100%').waitFor();
     const firstLine = await card.getByRole('paragraph').first().textContent();
-    assert.match(firstLine, /traffic moves back to v1|v2 will be rolled back/i);
+    assert.match(firstLine, /traffic (moves|may move) back to v1|v2 may be rolled back/i);
   });
 
   await t.test('the charts label the switch and the step back', async () => {
@@ -119,9 +119,9 @@ test('the outlook only promises what the rollout can do', async (t) => {
     [{ plan: { step_time_ms: 1000 } }, /within about 12 s/],
     [{ service: 'fail' }, /^Traffic starts moving back to v1 if this continues and v1 can take/],
     [steppedBack, /^More traffic moves back to v1 within about 2 min/],
-    [{ ...steppedBack, step: 0 }, /^v2 will be rolled back if it's at fault/],
+    [{ ...steppedBack, step: 0 }, /^v2 may be rolled back if it's at fault/],
     [{ ...steppedBack, service: 'pass' }, /^v2 regains traffic if/],
-    [{ ...steppedBack, service: 'pass', cause: 'analysis' }, /^Traffic moves back to v1 if/],
+    [{ ...steppedBack, service: 'pass', cause: 'analysis' }, /^Traffic may move back to v1 if/],
     [{ plan: { report_only: true } }, /^No automatic rollback because --report-only/],
     [{ problem: 'v1 is failing' }, /^No automatic rollback while v1 is doing worse/],
     [{ state: 'held' }, /^Waiting for you to roll back or promote/],

@@ -93,7 +93,9 @@ fn render_steps(rollout: &Rollout) -> String {
 
 /// Shows how close the canary is to being rolled back.
 fn render_evidence(rollout: &Rollout) -> String {
-    if has_ended(rollout) || rollout.step.is_none() {
+    // A step back resets the figure, which would then seem to deny the problem that caused it.
+    let has_stepped_back = rollout.stepped_back_from_basis_points.is_some();
+    if has_ended(rollout) || rollout.step.is_none() || has_stepped_back {
         return String::new();
     }
 
@@ -196,6 +198,7 @@ service: there is no baseline
         let mut rollout = rollout();
         rollout.set_state(RolloutState::Completed);
         rollout.can_step_back = true;
+        rollout.targets[0].basis_points = TOTAL_BASIS_POINTS;
         assert!(plain(&rollout).contains("trimtab teardown"));
 
         rollout.set_cause(RolloutCause::ServiceWorse);
@@ -215,7 +218,10 @@ service: there is no baseline
         rollout.targets.push(rollout.targets[0].clone());
         rollout.message = "the canary is slower than the limit. ".repeat(4);
         let shown = plain(&rollout);
-        let widest = shown.lines().map(|line| line.chars().count()).max();
+        // Commands are never wrapped, so that they can be pasted.
+        let is_command = |line: &&str| line.trim_start().starts_with("trimtab ");
+        let prose = shown.lines().filter(|line| !is_command(line));
+        let widest = prose.map(|line| line.chars().count()).max();
         assert!(widest <= Some(WIDTH), "{shown}");
     }
 }

@@ -54,6 +54,31 @@ fn failing_release_is_rolled_back() {
 }
 
 #[test]
+fn verdict_mentions_an_outage_that_affects_both_releases() {
+    let releases = Releases::new(CATALOG);
+    releases.expect(0, "canary catalog v2 --share 20%");
+    let faults = Faults {
+        failed_percent: 40,
+        control_failed_percent: 40,
+        ..Faults::default()
+    };
+    let _caller = Caller::start(&releases, CATALOG, faults);
+    wait_until("the alarm", || {
+        let status = releases.expect(0, "status catalog").stdout;
+        status.contains("[high_error_rate]").then_some(())
+    });
+
+    let done = releases.expect(0, "bake catalog v2 --for 6s");
+    let warning = ["requests to catalog failed", "trimtab status catalog"];
+    assert_contains_in_order(&done.stderr, &warning);
+
+    // The alarm points at the change that came before it.
+    releases.expect(0, "canary catalog v2 --share 10%");
+    let status = releases.expect(0, "status catalog").stdout;
+    assert_contains_in_order(&status, &["catalog changed to v1 80%, v2 20%"]);
+}
+
+#[test]
 fn hotfix_for_a_failing_release_passes() {
     let faults = Faults {
         control_failed_percent: 30,

@@ -104,7 +104,7 @@ pub struct RouteChange {
 
 impl RouteChange {
     /// Returns whether the weights changed. Always `false` for a service's first route.
-    pub(crate) fn changes_weights(&self) -> bool {
+    pub fn changes_weights(&self) -> bool {
         let before = self.before.as_ref();
         before.is_some_and(|before| before.weights != self.after.weights)
     }

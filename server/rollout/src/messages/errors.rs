@@ -124,7 +124,7 @@ impl MessageFormatter<'_> {
                 let bound = 100.0 * failures.upper_bound().min(1.0);
                 let decimals = usize::from(bound < WHOLE_PERCENT_MIN);
                 format!(
-                    "{} requests failed, so the true error rate could be as high as \
+                    "{} requests failed, but the true error rate could be as high as \
                      {bound:.decimals$}%",
                     format_tally(*failures)
                 )

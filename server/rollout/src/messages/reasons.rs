@@ -58,8 +58,8 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
         ),
         Clause::StepBackUndone => "the step back was undone, and rolling back may be unsafe".into(),
         Clause::StepBackDidNotHelp => String::from(
-            "stepping back didn't help, so canary traffic isn't the cause. Check whether the \
-             canary holds a lock or runs a background job",
+            "stepping back didn't help, so canary traffic isn't the cause. Look for a failing \
+             dependency, or a lock or background job in the canary",
         ),
         Clause::MayStepBack(share) => {
             let condition = if rollout.has_all_traffic() {

@@ -223,7 +223,7 @@ fn low_traffic_release_ships_with_an_error_rate_bound() {
     };
     assert_eq!(world.run_to_verdict(), "completed at 9000");
     world.assert_message_contains(
-        "0 of 150 requests failed, so the true error rate could be as high as 2.0%",
+        "0 of 150 requests failed, but the true error rate could be as high as 2.0%",
     );
 }
 

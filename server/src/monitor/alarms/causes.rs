@@ -161,7 +161,7 @@ impl Incidents {
             .collect();
         let changes = std::iter::once(name)
             .chain(affected.iter().copied())
-            .filter_map(|changed| RecentChange::newest(registry, changed, degradation.since, now))
+            .filter_map(|changed| RecentChange::find(registry, changed, degradation.since, now))
             .take(CHANGES_MAX);
 
         if let Some(first) = service
