@@ -16,7 +16,11 @@ pub const TTL: Duration = Duration::from_secs(5);
 /// that round to whole seconds.
 const CACHE_LIFETIME: Duration = Duration::from_millis(5_500);
 
-/// The services queried within the last `CACHE_LIFETIME`.
+/// How long resolvers count as a service's caller after a query. It's longer than the TTL, or a
+/// proxy that only resolves again once its records have expired would keep disappearing.
+const CALLER_LIFETIME: Duration = Duration::from_secs(15);
+
+/// The services queried within the last `CALLER_LIFETIME`.
 #[derive(Debug, Default)]
 pub struct CachedResponses {
     services: HashMap<ServiceName, CacheEntry>,
@@ -113,11 +117,11 @@ impl CachedResponses {
                 });
             }
 
-            let is_cached = now < cached.queried_at + CACHE_LIFETIME;
-            if !is_cached {
+            let is_in_use = now < cached.queried_at + CALLER_LIFETIME;
+            if !is_in_use {
                 expired.push((service.clone(), Expired::All));
             }
-            is_cached
+            is_in_use
         });
         expired
     }
@@ -149,7 +153,9 @@ mod tests {
         assert_eq!(cached.expire(at(9_499), |_| 8), []);
         let confirmed = [(catalog.clone(), Expired::Before(8))];
         assert_eq!(cached.expire(at(9_500), |_| 8), confirmed);
-        assert_eq!(cached.expire(at(10_500), |_| 8), [(catalog, Expired::All)]);
+        // nginx resolves again about a second after its records expire.
+        assert_eq!(cached.expire(at(12_000), |_| 8), []);
+        assert_eq!(cached.expire(at(20_000), |_| 8), [(catalog, Expired::All)]);
         assert!(cached.is_empty());
     }
 
