@@ -84,8 +84,8 @@ impl BakeTraffic {
         let Canary { service, group, .. } = canary;
         if self.rate == 0.0 {
             return format!(
-                "{service} has no recent traffic. A verdict requires at least {} requests to \
-                 {group}",
+                "no recent traffic to {service} has been measured yet. A verdict requires at least \
+                 {} requests to {group}",
                 low_traffic::REQUESTS_MIN
             );
         }
