@@ -163,7 +163,7 @@ def nomad(machine):
     install(block("nomad", 'job "catalog"'))
     for release in ("v41", "v42", "v43"):
         machine.unpack(release, is_broken=release == "v42")
-    deploy = block("nomad", "nomad job promote catalog")
+    deploy = block("nomad", "nomad deployment promote")
     machine.sh(block("nomad", "release=v41"))
     machine.expect(*["v41"] * 3)
     machine.start_nginx(block("proxies", "service=http"))
