@@ -1,6 +1,7 @@
 """Checks that need a second node."""
 
 import time
+from pathlib import Path
 
 import fixture
 import gateway
@@ -17,6 +18,12 @@ DEPLOYMENTS = {
 def running(selection):
     pods = kubectl_json(f"get pods {selection}")["items"]
     return [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
+
+
+def stale_connections():
+    """Counts the connection attempts that conntrack still directs to the second node's Pods."""
+    entries = Path("/proc/net/nf_conntrack").read_text().splitlines()
+    return sum("[UNREPLIED] src=10.244.1." in entry for entry in entries)
 
 
 def node_loss(run):
@@ -53,17 +60,24 @@ def node_loss(run):
     later = traffic.from_now()
     later.await_requests(300)
 
+    # A few connections still fail, if their source port matches one of these entries.
+    stale = stale_connections()
+    until("the stale conntrack entries expire", lambda: not stale_connections(), 600, 2)
+    settled = time.time() - lost_at
+    last = traffic.from_now()
+    last.await_requests(600)
+    last.require_no_failure()
+
     numbers = []
     for name, sent in requests.requests().items():
         during = [each for each in sent if each["started_at"] < lost_at + seconds]
-        after = [each for each in sent if each["started_at"] >= later.started_at]
-        # A few connections still fail afterward, if their source port matches a conntrack entry
-        # that points to the lost Pod.
+        after = [each for each in sent if later.started_at <= each["started_at"] < last.started_at]
         for period, share_max, when in [(during, 0.75, "until then"), (after, 0.15, "afterward")]:
             failed = sum(bool(each["error"]) for each in period)
             numbers.append(f"{name} failed {failed} of {len(period)} {when}")
             require(failed < share_max * len(period), numbers[-1])
     return (
         f"the Pods stayed on separate nodes through {RESTARTS} restarts; Kubernetes noticed the "
-        f"lost node after {seconds:.0f} s; {', '.join(numbers)}"
+        f"lost node after {seconds:.0f} s; {', '.join(numbers)}; {stale} conntrack entries had "
+        f"expired after {settled:.0f} s, and then no request failed"
     )
