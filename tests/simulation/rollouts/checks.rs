@@ -58,6 +58,9 @@ struct CurrentStep {
     /// The highest progress of the rollout so far.
     highest: usize,
     was_paused: bool,
+    /// Whether the rollout stepped back to here after a canary missed requests. That suspicion
+    /// takes it all the way to its first step.
+    follows_missed_requests: bool,
 }
 
 fn ensure(holds: bool, otherwise: &str) -> Result<(), String> {
@@ -126,7 +129,7 @@ impl RolloutLedger {
         let canary_share = served(&canary.group) + missed;
         let served_by_controls: u64 = canary.controls.iter().map(served).sum();
         let control_share = served_by_controls.saturating_sub(missed);
-        10 * missed > canary_share.min(control_share)
+        step.follows_missed_requests || 10 * missed > canary_share.min(control_share)
     }
 
     /// Records the term in which a leader decided on a move.
@@ -380,6 +383,10 @@ impl RolloutLedger {
         )?;
         ensure(to.saturating_sub(from) <= steps_max, "a step was skipped")?;
         if old.is_none() || to != from {
+            let has_missed_requests = self.steps.get(&new.id).is_some_and(|step| {
+                let mut canaries = new.canaries.iter();
+                canaries.any(|canary| self.misses_requests(canary, step))
+            });
             let step = CurrentStep {
                 since: time,
                 highest: self
@@ -389,6 +396,7 @@ impl RolloutLedger {
                     .max(to),
                 requests_before: self.requests.clone(),
                 was_paused: false,
+                follows_missed_requests: steps_back && has_missed_requests,
             };
             self.steps.insert(new.id, step);
         }
