@@ -20,10 +20,15 @@ use crate::model::rejection::{Rejection, RollbackBlocked, TooFewReady, percent};
 use crate::model::revision::Revision;
 use crate::model::route::{Route, format_weights};
 use crate::model::service::{NewRoute, Service};
+use crate::model::source::Origin;
 use crate::model::state::Registry;
 
 /// Maximum number of releases to suggest in a rejection.
 const CHOICES_MAX: usize = 10;
+
+/// Reverting only the latest commit could restore a release that was rolled back.
+const ARGO_REVERT: &str =
+    "revert to the last good release's commit and run Argo's `promote --full`";
 
 /// Whether a rollback is subject to the guards that `force` overrides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,7 +140,23 @@ pub(crate) fn plan(
     if fails_over(service, route, rolled_back) {
         planned.warnings.push(failover_warning(service, route));
     }
+    if let Some(origin) = argo_rollout(service) {
+        let warning = format!(
+            "if {origin} is already Healthy, the sync controller will undo this. In that case, \
+             {ARGO_REVERT}"
+        );
+        planned.warnings.push(warning.into());
+    }
     Ok(planned)
+}
+
+/// Returns the Argo Rollout that runs the instances with traffic, if there is one.
+fn argo_rollout(service: &Service) -> Option<&Origin> {
+    service
+        .instances()
+        .filter(|instance| service.weight(instance.group()) > 0)
+        .filter_map(|instance| instance.origin())
+        .find(|origin| origin.workload.is_argo_rollout())
 }
 
 /// Plans a route in which a group has no weight or rules.
@@ -304,15 +325,8 @@ fn blocked(service: &Service, cause: RollbackBlocked) -> Rejection {
     }
 
     // The sync controller would undo a switch away from Argo's stable release.
-    let mut origins = service
-        .instances()
-        .filter(|instance| service.weight(instance.group()) > 0)
-        .filter_map(|instance| instance.origin());
-    if let Some(origin) = origins.find(|origin| origin.workload.is_argo_rollout()) {
-        let purpose = format!(
-            "To go back, revert the latest commit for {origin} and run Argo's `promote --full`. To \
-             check progress"
-        );
+    if let Some(origin) = argo_rollout(service) {
+        let purpose = format!("To roll back {origin}, {ARGO_REVERT}. To check progress");
         choices.push(step(purpose, Verb::Status));
         return Rejection::RollbackBlocked { cause, choices };
     }
