@@ -140,7 +140,8 @@ fn no_checks_error(rollout: &Rollout) -> CliError {
         "rollout {} was started without --check and does not pause for checks; nothing was changed",
         rollout.id
     );
-    let (release, releases) = (release(rollout), releases(rollout));
+    let release = release(rollout);
+    let releases = releases(rollout);
     CliError::new(ErrorReason::Rejected, message)
         .hint(format!(
             "to wait without checks: trimtab rollout wait {release}"
