@@ -9,7 +9,6 @@ pub mod discovery;
 pub(crate) mod encoded_messages;
 pub(crate) mod health;
 mod keepalive_stream;
-mod lease_cache;
 pub mod peer;
 pub(crate) mod reflection;
 pub mod registration;

@@ -8,6 +8,7 @@ use std::mem;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
+use indexmap::IndexSet;
 use tokio::sync::watch;
 use tonic::{Status, Streaming};
 use trimtab_proto::v1::{DrainedLeases, KeepaliveRequest, KeepaliveResponse, KnownRoute, LeaseRef};
@@ -17,7 +18,6 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
 use crate::api::Components;
-use crate::api::grpc::lease_cache::LeaseCache;
 use crate::api::grpc::revoked_updates::RevokedUpdates;
 use crate::auth::client_connection::{ClientConnection, ServedCertificate};
 use crate::convert;
@@ -43,7 +43,7 @@ pub(super) struct Session {
     /// Queued responses, one per request.
     responses: VecDeque<Result<KeepaliveResponse, Status>>,
     id: StreamId,
-    leases: LeaseCache,
+    leases: IndexSet<LeaseKey>,
     /// How many entries at the front of `leases` the leader has confirmed.
     confirmed_lease_count: usize,
     /// Leases that have already been told to retire.
@@ -68,7 +68,7 @@ pub(super) struct Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.client.set_served_certificate(None);
-        let leases = self.leases.keys().cloned().collect();
+        let leases = self.leases.iter().cloned().collect();
         let is_stopping = self.components.cluster.stop.is_cancelled();
 
         // Reporting a broken stream marks its instances SUSPECT. Skip the report if the client's
@@ -111,7 +111,7 @@ impl Session {
             permit,
             requests,
             responses: VecDeque::new(),
-            leases: LeaseCache::default(),
+            leases: IndexSet::new(),
             confirmed_lease_count: 0,
             sent_retirements: HashSet::new(),
             is_finished: false,
@@ -131,7 +131,7 @@ impl Session {
                 return None;
             }
 
-            let has_leases = self.leases.len() > 0;
+            let has_leases = !self.leases.is_empty();
             let must_disconnect = async {
                 tokio::select! {
                     () = stop.cancelled() => {}
@@ -179,7 +179,7 @@ impl Session {
             .components
             .instances
             .keepalives
-            .displaced_leases(self.leases.keys());
+            .displaced_leases(self.leases.iter());
         let keepalive_now: Vec<LeaseRef> = displaced.iter().map(convert::lease_ref).collect();
         self.has_new_drains = true;
         let drained = self.take_drain_changes();
@@ -274,30 +274,13 @@ impl Session {
             )));
         }
 
-        let keepalives = &self.components.instances.keepalives;
         let first_index = keys.len();
-
-        // Work out whether this stream still holds every lease in the request. `moves` increases
-        // whenever any lease moves between streams, so a lease that this stream claimed at the
-        // current count can't have moved since.
-        let moves = keepalives.move_count();
-        let mut holds_all_leases = true;
         for lease in &request.leases {
-            let cached = self.leases.get_or_insert(lease).map_err(from_invalid)?;
-            let key = &cached.key;
-            holds_all_leases &= cached.claimed_at_move == Some(moves);
-
-            // Check permissions only the first time a lease appears on this stream.
-            if cached.claimed_at_move.is_none() {
-                self.client.require_service(&key.service)?;
-                self.client
-                    .add_use(|| format!("instance {}/{}", key.service, key.instance));
-                if !self.sent_routes.contains_key(&key.service) {
-                    self.sent_routes.insert(key.service.clone(), (0, None));
-                    self.has_new_routes = true;
-                }
+            let key = convert::parse_lease_key(lease).map_err(from_invalid)?;
+            if !self.leases.contains(&key) {
+                self.admit(&key)?;
             }
-            keys.push(key.clone());
+            keys.push(key);
         }
 
         if self.leases.len() > LEASES_PER_RENEWAL_MAX {
@@ -308,16 +291,26 @@ impl Session {
         }
         self.permit.resize(self.leases.len().max(keys.len()))?;
 
-        self.record_served_certificate(request, keys.get(first_index));
+        let added = &keys[first_index..];
+        self.record_served_certificate(request, added.first());
 
-        if !holds_all_leases {
-            self.has_new_drains |= !keepalives.drained(keys.iter().skip(first_index)).is_empty();
-            let moves = keepalives.assign_leases(self.id, keys.iter().skip(first_index));
-            for lease in &request.leases {
-                let cached = self.leases.get_or_insert(lease).map_err(from_invalid)?;
-                cached.claimed_at_move = Some(moves);
-            }
+        let keepalives = &self.components.instances.keepalives;
+        self.has_new_drains |= !keepalives.drained(added.iter()).is_empty();
+        keepalives.assign_leases(self.id, added.iter());
+        Ok(())
+    }
+
+    /// Starts tracking a lease that's new to this stream, if the client may renew it.
+    fn admit(&mut self, key: &LeaseKey) -> Result<(), Status> {
+        self.client.require_service(&key.service)?;
+        self.client
+            .add_use(|| format!("instance {}/{}", key.service, key.instance));
+
+        if !self.sent_routes.contains_key(&key.service) {
+            self.sent_routes.insert(key.service.clone(), (0, None));
+            self.has_new_routes = true;
         }
+        self.leases.insert(key.clone());
         Ok(())
     }
 
@@ -345,10 +338,12 @@ impl Session {
         self.components.instances.keepalives.forget(lost_keys);
         for key in lost_keys {
             self.sent_retirements.remove(key);
-            self.leases.remove(key);
+            self.leases.swap_remove(key);
         }
         if !lost_keys.is_empty() {
+            // The quota only counts live leases, so spare capacity would be free to the client.
             self.sent_retirements.shrink_to_fit();
+            self.leases.shrink_to(2 * self.leases.len());
         }
 
         // Shrinking a permit can't fail.
@@ -415,7 +410,7 @@ impl Session {
         if self.sent_routes.len() > LEASES_PER_RENEWAL_MAX {
             let leased_services: HashSet<_> = self
                 .leases
-                .keys()
+                .iter()
                 .map(|lease| lease.service.clone())
                 .collect();
             self.sent_routes
@@ -452,7 +447,7 @@ impl Session {
             .components
             .instances
             .keepalives
-            .drained(self.leases.keys());
+            .drained(self.leases.iter());
         if self.sent_drained.as_ref() == Some(&drained) {
             return None;
         }
@@ -467,7 +462,7 @@ impl Session {
             .components
             .instances
             .keepalives
-            .retiring(self.leases.keys());
+            .retiring(self.leases.iter());
         retiring
             .into_iter()
             .filter(|key| self.sent_retirements.insert(key.clone()))

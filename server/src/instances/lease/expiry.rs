@@ -230,14 +230,6 @@ impl Leases {
             .collect()
     }
 
-    /// Returns the leases that are due for removal but held back by `protection`.
-    pub(crate) fn delayed_by(&self, protection: &MassExpiry) -> Vec<LeaseKey> {
-        match self.stats.get(&protection.service) {
-            Some(stats) => stats.due_in(&protection.scope),
-            None => Vec::new(),
-        }
-    }
-
     pub(crate) fn staleness(&self, now: LeaseTime, key: &LeaseKey) -> Option<Staleness> {
         self.leases.get(key).map(|lease| lease.staleness(now))
     }

@@ -182,17 +182,6 @@ impl ExpiryStats {
         self.due.values().map(BTreeSet::len).sum()
     }
 
-    /// Returns the leases in `scope` that are due for removal.
-    pub(crate) fn due_in(&self, scope: &Scope) -> Vec<LeaseKey> {
-        let mut keys = Vec::new();
-        for (domain, due) in &self.due {
-            if domain.as_ref().is_some_and(|domain| domain.is_in(scope)) {
-                keys.extend(due.iter().map(|(_, key)| key.clone()));
-            }
-        }
-        keys
-    }
-
     /// Returns `true` if no lease is due for removal and no scope has mass-expiry protection.
     pub(crate) fn is_idle(&self) -> bool {
         self.due.is_empty() && self.protections.is_empty()

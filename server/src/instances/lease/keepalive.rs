@@ -15,7 +15,7 @@ use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::state::Registry;
 
 use crate::instances::lease::forward::{ForwardRequest, ForwardSender};
-use crate::instances::lease::lessor_task::{self, LessorTask};
+use crate::instances::lease::lessor_task::LessorTask;
 use crate::raft::handle::Handle;
 use crate::wall_clock;
 
@@ -62,8 +62,6 @@ struct Streams {
     drained: HashSet<LeaseKey>,
     takeovers: Takeovers,
     expired: ExpiredInstances,
-    /// Number of times a lease has moved between streams.
-    move_count: u64,
 }
 
 impl Streams {
@@ -108,16 +106,7 @@ impl Streams {
 
     fn assign_leases<'a>(&mut self, stream: StreamId, leases: impl Iterator<Item = &'a LeaseKey>) {
         for lease in leases {
-            match self.holders.get_mut(lease) {
-                None => {
-                    self.holders.insert(lease.clone(), stream);
-                }
-                Some(holder) if *holder != stream => {
-                    *holder = stream;
-                    self.move_count += 1;
-                }
-                Some(_) => {}
-            }
+            self.holders.insert(lease.clone(), stream);
         }
     }
 }
@@ -271,8 +260,6 @@ impl KeepaliveStreams {
 
     /// Updates the stream state from applied events.
     pub fn on_applied(&self, registry: &Registry, events: &[Event]) {
-        lessor_task::log_applied(events);
-
         let mut has_notice = false;
         let mut streams = self.streams();
         streams
@@ -363,20 +350,9 @@ impl KeepaliveStreams {
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// Returns the number of times a lease has moved between streams.
-    pub fn move_count(&self) -> u64 {
-        self.streams().move_count
-    }
-
-    /// Assigns `leases` to `stream` and returns the updated [`KeepaliveStreams::move_count`].
-    pub fn assign_leases<'a>(
-        &self,
-        stream: StreamId,
-        leases: impl Iterator<Item = &'a LeaseKey>,
-    ) -> u64 {
-        let mut streams = self.streams();
-        streams.assign_leases(stream, leases);
-        streams.move_count
+    /// Assigns `leases` to `stream`, taking them from any other stream.
+    pub fn assign_leases<'a>(&self, stream: StreamId, leases: impl Iterator<Item = &'a LeaseKey>) {
+        self.streams().assign_leases(stream, leases);
     }
 
     pub fn forget(&self, leases: &[LeaseKey]) {

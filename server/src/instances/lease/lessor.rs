@@ -132,11 +132,6 @@ impl Lessor {
         self.leases.mass_expiries(self.clock.now())
     }
 
-    /// Returns the leases that are due for removal but held back by `protection`.
-    pub(crate) fn delayed_by(&self, protection: &MassExpiry) -> Vec<LeaseKey> {
-        self.leases.delayed_by(protection)
-    }
-
     /// Returns how overdue a lease's keepalive is, or `None` if the lease doesn't exist.
     pub(crate) fn staleness(&self, key: &LeaseKey) -> Option<Staleness> {
         self.leases.staleness(self.clock.now(), key)

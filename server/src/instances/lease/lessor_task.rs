@@ -1,7 +1,7 @@
 //! Drives the lessor in real time and proposes its commands to Raft.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tracing::{Level, debug, enabled, info, warn};
 use trimtab_registry::command::{Command, ExpireLeases};
-use trimtab_registry::event::{Event, InstanceChange, InstanceChangeKind};
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::replica::ReplicaId;
@@ -127,7 +126,6 @@ impl LessorTask {
         let mut ticks = ticks(CHECK_INTERVAL);
         let mut last_check_at = Instant::now();
         let mut protections = BTreeMap::new();
-        let mut delayed_leases = HashSet::new();
         loop {
             ticks.tick().await;
 
@@ -148,7 +146,6 @@ impl LessorTask {
             };
             mass_expiries.sort_by_key(|expiry| Reverse(expiry.delayed));
             self.mass_expiries.store(Arc::new(mass_expiries.clone()));
-            self.log_delayed_leases(&mut delayed_leases, &mass_expiries);
             log_protections(&mut protections, mass_expiries);
 
             let Some(mut command) = proposed else {
@@ -207,74 +204,6 @@ impl LessorTask {
             via_replica = staleness.via.map(u64::from),
             missed_grace = staleness.missed_grace,
             "{message}"
-        );
-    }
-
-    /// Logs each lease when mass-expiry protection first delays its removal. `logged` holds the
-    /// leases that were already delayed at the previous check.
-    fn log_delayed_leases(&self, logged: &mut HashSet<LeaseKey>, protections: &[MassExpiry]) {
-        if !enabled!(Level::DEBUG) {
-            return;
-        }
-
-        let before = std::mem::take(logged);
-        for protection in protections {
-            let delayed = self.lock().delayed_by(protection);
-            for key in delayed {
-                if !before.contains(&key) && !logged.contains(&key) {
-                    debug!(
-                        service = %key.service,
-                        instance = %key.instance,
-                        lease = %key.lease,
-                        reason = %protection.reason(),
-                        "removal held by mass-expiry protection"
-                    );
-                }
-                logged.insert(key);
-            }
-        }
-    }
-}
-
-/// Logs the lease and instance changes in `events`. Runs on every replica.
-pub(super) fn log_applied(events: &[Event]) {
-    if !enabled!(Level::DEBUG) {
-        return;
-    }
-
-    for event in events {
-        match event {
-            Event::LeaseGranted { key, ttl, .. } => debug!(
-                service = %key.service,
-                instance = %key.instance,
-                lease = %key.lease,
-                ttl_ms = ttl.as_millis(),
-                "lease granted"
-            ),
-            Event::LeaseSuspected { key, .. } => log_lease(key, "lease is suspect"),
-            Event::LeaseRevived { key } => log_lease(key, "lease revived"),
-            Event::LeaseEnded { key } => log_lease(key, "lease ended"),
-            Event::AddressReused { key } => {
-                log_lease(key, "instance address registered by another process");
-            }
-            Event::InstancesChanged(change) => log_removals(change),
-            _ => {}
-        }
-    }
-}
-
-fn log_removals(change: &InstanceChange) {
-    if change.kind == InstanceChangeKind::Registered {
-        return;
-    }
-
-    for instance in &change.instances {
-        debug!(
-            service = %change.service,
-            instance = %instance.id(),
-            revision = %change.revision,
-            reason = ?change.kind,
-            "instance removed"
         );
     }
 }
