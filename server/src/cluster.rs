@@ -16,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 use trimtab_registry::replica::ReplicaId;
 
-use self::size_quota::Quota;
 use crate::raft::handle::Handle;
 use crate::raft::other_clusters::OtherClusters;
 use crate::raft::storage::disk_usage::DiskUsageMeter;
@@ -28,7 +27,7 @@ mod outcomes;
 mod readiness;
 mod removed_member;
 pub(crate) mod save_snapshot;
-pub mod size_quota;
+pub(crate) mod size_quota;
 mod version;
 
 /// How long a newly created, empty registry is considered to be warming up. The new registry may be
@@ -57,7 +56,6 @@ pub(crate) struct Cluster {
     pub(crate) settles_at: Option<Instant>,
     /// Canceled on shutdown or removal from the cluster, which ends all streams.
     pub(crate) stop: CancellationToken,
-    quota: Quota,
     /// Limits concurrent snapshot downloads.
     saves: Arc<Semaphore>,
 }
@@ -100,7 +98,6 @@ impl Cluster {
             warmup_until: startup.is_new_cluster.then_some(startup.at + WARMUP_PERIOD),
             settles_at: startup.settle_time.map(|settle| startup.at + settle),
             stop,
-            quota: Quota::default(),
             saves: Arc::new(Semaphore::new(save_snapshot::SAVES_MAX)),
         });
 

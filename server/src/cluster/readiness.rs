@@ -8,7 +8,7 @@ use trimtab_registry::name::{GroupName, ServiceName};
 
 use crate::auth::client_connection::ClientConnection;
 use crate::cluster::Cluster;
-use crate::cluster::size_quota::SnapshotSize;
+use crate::cluster::size_quota;
 use crate::errors::from_rejection;
 
 impl Cluster {
@@ -63,16 +63,8 @@ impl Cluster {
 
     /// Returns an error message if `group` is new and the registry has reached its size quota.
     pub(crate) fn quota_error(&self, service: &ServiceName, group: &GroupName) -> Option<String> {
-        let status = self.raft.status();
-        let snapshot = {
-            let status = status.borrow();
-            SnapshotSize {
-                index: status.snapshot_index,
-                bytes: status.snapshot_bytes,
-            }
-        };
-        self.quota
-            .error_for(snapshot, || self.raft.registry(), service, group)
+        let snapshot_bytes = self.raft.status().borrow().snapshot_bytes;
+        size_quota::error_for(snapshot_bytes, || self.raft.registry(), service, group)
     }
 
     /// Returns whether a subsequent read may be stale. Must be called before the read.
