@@ -5,6 +5,7 @@
 //! and sends back their acks and load reports. Losing the stream never discards a view, so traffic
 //! keeps flowing during a registry outage.
 
+pub(crate) mod acks;
 pub(crate) mod cache;
 mod connector;
 pub(crate) mod failed_attempt;
@@ -16,6 +17,7 @@ pub(crate) mod subscriptions;
 pub(crate) mod watch_stream;
 pub(crate) mod watch_task;
 
+pub use acks::Acks;
 pub use failed_attempt::Retry;
 pub use replica_channel::ReplicaChannel;
 pub use replicas::{ConnectionId, DEFAULT_ENDPOINT, DEFAULT_TIMEOUT, MESSAGE_BYTES_MAX, Replicas};

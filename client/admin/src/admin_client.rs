@@ -7,14 +7,13 @@ use tonic::{Response, Status};
 use trimtab_proto::v1 as wire;
 use trimtab_proto::view::ServiceView;
 
-use crate::acks::Acks;
 use crate::change::{ChangeOptions, InstanceAdjustment, RollbackTarget, ServiceShift, Teardown};
 use crate::convert;
 use crate::snapshot::{self, SnapshotDownload};
 use crate::stubs::{cluster, discovery, routing};
 use crate::watch::ServiceWatch;
 use trimtab_client::Error;
-use trimtab_client::registry::{DEFAULT_TIMEOUT, ReplicaChannel, Replicas, Retry};
+use trimtab_client::registry::{Acks, DEFAULT_TIMEOUT, ReplicaChannel, Replicas, Retry};
 
 /// The largest page size that the registry accepts.
 const PAGE_SIZE: u32 = 1_000;

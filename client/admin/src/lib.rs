@@ -31,7 +31,6 @@ mod revocation;
 mod sources;
 mod stubs;
 
-pub mod acks;
 #[cfg(feature = "args")]
 pub mod args;
 pub mod change;
@@ -42,5 +41,7 @@ pub mod sync_stream;
 pub mod watch;
 
 pub use admin_client::AdminClient;
+#[doc(inline)]
+pub use trimtab_client::registry::Acks;
 pub use trimtab_proto::v1;
 pub use trimtab_proto::view::ServiceView;

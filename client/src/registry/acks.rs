@@ -5,17 +5,18 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 use trimtab_proto::v1 as wire;
+use trimtab_proto::v1::routing_client::RoutingClient;
 
-use crate::stubs::routing;
-use trimtab_client::Error;
-use trimtab_client::registry::{ConnectionId, Replicas, Retry};
+use crate::error::Error;
+use crate::registry::failed_attempt::Retry;
+use crate::registry::replicas::{ConnectionId, MESSAGE_BYTES_MAX, Replicas};
 
 /// How long to wait for a message before failing over. Replicas send progress at least once a
 /// second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Delay before reopening a broken stream.
-const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
+pub(crate) const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A stream that reports how many callers have acknowledged a revision, with automatic failover
 /// between replicas.
@@ -29,12 +30,9 @@ pub struct Acks {
 }
 
 impl Acks {
-    pub(crate) fn new(
-        cluster: Replicas,
-        timeout: Duration,
-        services: Vec<String>,
-        revision: u64,
-    ) -> Self {
+    /// Creates a stream that connects on the first call to [`Acks::next`], which fails if no replica
+    /// responds within `timeout`.
+    pub fn new(cluster: Replicas, timeout: Duration, services: Vec<String>, revision: u64) -> Self {
         Self {
             cluster,
             timeout,
@@ -50,8 +48,8 @@ impl Acks {
     /// once a second.
     ///
     /// # Errors
-    /// Returns [`Error::DeadlineExceeded`] if no replica responds in time, or one of the [common
-    /// errors](crate::AdminClient#errors). The stream remains usable after an error.
+    /// Returns [`Error::DeadlineExceeded`] if no replica responds in time, or the
+    /// registry's error if it rejects the request. The stream remains usable after an error.
     pub async fn next(&mut self) -> Result<Option<wire::AcksResponse>, Error> {
         if self.complete {
             return Ok(None);
@@ -106,7 +104,9 @@ impl Acks {
         self.cluster
             .open("Acks", Retry::ReadOnly, self.timeout, |channel| {
                 let request = self.request.clone();
-                async move { routing(channel).acks(request).await }
+                let mut routing =
+                    RoutingClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                async move { routing.acks(request).await }
             })
             .await
     }
