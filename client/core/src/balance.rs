@@ -25,17 +25,13 @@ pub mod pick_endpoint;
 pub mod picker;
 mod picker_config;
 mod picker_state;
-#[cfg(test)]
-mod property_tests;
-#[cfg(test)]
-mod regression_tests;
 mod retained_endpoints;
-#[cfg(test)]
-mod simulation;
 mod slow_start;
 mod subset;
 #[cfg(test)]
 pub(crate) mod test_support;
+#[cfg(test)]
+mod tests;
 mod unreachable;
 mod weighted_round_robin;
 pub mod zone_split;

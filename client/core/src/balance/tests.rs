@@ -1,0 +1,5 @@
+//! Tests that exercise the balancer as a whole.
+
+mod properties;
+mod regressions;
+mod simulation;
