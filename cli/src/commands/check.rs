@@ -9,14 +9,14 @@ use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 use crate::output::table::{BAD, GOOD, NOTICE, wrapped};
 
-mod forecast;
 mod registry;
 mod service;
+mod signals;
 
 pub(crate) const EXAMPLES: &str = "\
 Checks the replicas, TLS, the webhook and alarms. If you specify a service, it also checks that
 service's instances, callers, load reports and metrics, and runs the PromQL queries. It then shows
-which signals a rollout would analyze and how long it would take at the current request rate.
+which signals a rollout would analyze.
 
 Failed checks are marked with a cross and result in exit code 7. An exclamation mark is a warning:
 Trimtab works, but the setup could be improved. The command is read-only and sends no webhook
@@ -42,8 +42,6 @@ struct Report {
     checks: Vec<Check>,
     /// Result of scraping one instance's metrics.
     metrics: Option<InspectMetricsResponse>,
-    /// Rollout forecast. `None` if no service was specified or a rollout would be held.
-    rollout: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -71,12 +69,7 @@ enum Outcome {
 
 impl Report {
     fn text(&self) -> String {
-        let mut text: String = self.checks.iter().map(Check::text).collect();
-        if let Some(forecast) = &self.rollout {
-            text.push('\n');
-            text.push_str(&wrapped("rollout:", GOOD, forecast));
-        }
-        text
+        self.checks.iter().map(Check::text).collect()
     }
 }
 
@@ -160,7 +153,7 @@ pub(crate) async fn run(args: &CheckArgs, context: &Context) -> Result<(), CliEr
     Ok(())
 }
 
-/// Adds a service's checks and rollout forecast to `report`.
+/// Adds a service's checks to `report`.
 async fn check_service(
     admin: &AdminClient,
     args: &CheckArgs,
@@ -187,14 +180,7 @@ async fn check_service(
         checks.extend(service::check_other_releases(admin, &status, inspected).await?);
     }
 
-    report.rollout = forecast::describe(&status, report.metrics.as_ref());
-    if report.rollout.is_none() {
-        checks.push(Check::failed(
-            "rollout",
-            "no traffic is being reported, so a rollout would be held at its first step",
-            "Check again while the service is receiving traffic",
-        ));
-    }
+    checks.push(signals::check(&status, report.metrics.as_ref()));
     Ok(())
 }
 

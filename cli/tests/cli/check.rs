@@ -1,6 +1,5 @@
 //! Tests for `trimtab check`.
 
-use serde_json::Value;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::harness::Harness;
@@ -24,15 +23,13 @@ fn check_reports_problems_until_they_are_fixed() {
     assert_eq!(registry.run(&["check"]).code, Some(0));
 
     let _caller = registry.start_command(&["demo", "caller", "catalog"]);
-    let forecast = wait_until("reports", || {
-        let done = registry.run(&["check", "catalog", "--output=json"]);
-        let report: Value = serde_json::from_str(&done.stdout).ok()?;
-        let forecast = report["rollout"].as_str()?.to_owned();
-        (done.code == Some(0) && forecast.contains("about 15 minutes")).then_some(forecast)
+    let checked = wait_until("reports", || {
+        let done = registry.run(&["check", "catalog"]);
+        (done.code == Some(0) && done.stdout.contains("√ rollout:")).then_some(done.stdout)
     });
     assert!(
-        forecast.contains("error-rate") && forecast.contains("responses"),
-        "{forecast}"
+        checked.contains("error-rate") && checked.contains("responses"),
+        "{checked}"
     );
 }
 

@@ -353,7 +353,7 @@ fn check_load_reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
             "reports",
             format!(
                 "callers report a request rate of {}",
-                format_rate(super::forecast::rate(status))
+                format_rate(super::signals::rate(status))
             ),
         )
     } else if non_reporting.is_empty() {

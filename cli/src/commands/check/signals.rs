@@ -1,18 +1,9 @@
-//! Predicts which signals a rollout would analyze and how long it would take. Performs no I/O.
+//! Checks which signals a rollout would analyze. Performs no I/O.
 
 use trimtab_proto::v1::{DescribeResponse, InspectMetricsResponse};
 use trimtab_registry::instance::SIDECAR_KEY;
 
-use crate::output::format::format_rate;
-
-/// Duration of the default plan's bake, during which the canary receives 50% of traffic.
-const BAKE_MINUTES: f64 = 10.0;
-
-/// Combined duration of the default plan's other steps.
-const OTHER_STEPS_MINUTES: f64 = 5.0;
-
-/// Minimum number of requests that the canary must serve during a bake.
-const BAKE_REQUESTS_MIN: f64 = 30.0;
+use super::Check;
 
 /// Minimum traffic, in requests per second, for the default bake to establish that the canary's
 /// error rate is low.
@@ -24,50 +15,33 @@ pub(super) fn rate(status: &DescribeResponse) -> f64 {
     status.totals.unwrap_or_default().requests as f64 / seconds.max(1.0)
 }
 
-/// Describes the signals that a rollout would analyze and how long it would take. Returns `None` if
-/// there is no traffic to analyze.
-pub(super) fn describe(
-    status: &DescribeResponse,
-    metrics: Option<&InspectMetricsResponse>,
-) -> Option<String> {
+/// Lists the signals that a rollout would analyze, and fails if there is no traffic.
+pub(super) fn check(status: &DescribeResponse, metrics: Option<&InspectMetricsResponse>) -> Check {
     let signals = available_signals(status, metrics);
     if !signals.contains(&"error-rate") {
-        return None;
+        return Check::failed(
+            "rollout",
+            "no traffic is being reported, so a rollout would be held at its first step",
+            "Check again while the service is receiving traffic",
+        );
     }
+
     let has_sidecars = status
         .instances
         .iter()
         .any(|detail| detail.instance().metadata.contains_key(SIDECAR_KEY));
     let restarts = if has_sidecars { ", but not" } else { " and" };
-    let analyzed = format!(
-        "Canary analysis would cover {}{restarts} restarts",
-        signals.join(", ")
-    );
+    let signals = signals.join(", ");
+    let message = format!("canary analysis would cover {signals}{restarts} restarts");
 
+    // Without load reports, the rate is unknown until a rollout starts scraping the instances.
     let rate = rate(status);
-    if rate == 0.0 {
-        return Some(format!(
-            "{analyzed}. The default plan takes at least 15 minutes. The request rate won't be \
-             known until the rollout starts"
-        ));
+    if rate > 0.0 && rate < CONCLUSIVE_RATE_MIN {
+        let advice = "With so little traffic, it could miss a small regression. Consider a longer \
+                      --bake";
+        return Check::warning("rollout", message, advice);
     }
-
-    // The canary receives half of the traffic during the bake, so the service as a whole must serve
-    // twice `BAKE_REQUESTS_MIN`.
-    let seconds_for_requests = 2.0 * BAKE_REQUESTS_MIN / rate;
-    let bake_minutes = BAKE_MINUTES.max(seconds_for_requests / 60.0);
-    let time = format!(
-        "At {}, the default plan takes about {:.0} minutes",
-        format_rate(rate),
-        OTHER_STEPS_MINUTES + bake_minutes
-    );
-    if rate < CONCLUSIVE_RATE_MIN {
-        return Some(format!(
-            "{analyzed}. {time}, but could miss a small regression with so little traffic. \
-             Consider a longer --bake"
-        ));
-    }
-    Some(format!("{analyzed}. {time}"))
+    Check::passed("rollout", message)
 }
 
 /// Returns the signals available from load reports and instance metrics.
