@@ -154,6 +154,11 @@ export function outlook(rollout) {
     return ['No automatic rollback', `while ${control} is doing worse than ${canary}`];
 
   // The API doesn't list everything that can block a move, so none is promised unconditionally.
+  if (step === 0 && hasSteppedBack && serviceVerdicts(rollout).includes('fail'))
+    return [
+      "Stepping back hasn't fixed the service",
+      `but ${canary} may still be rolled back if it's at fault`,
+    ];
   if (step === 0)
     return [`${canary} may be rolled back`, `if it's at fault and ${control} can take over`];
   const isPossible = `${control} can take it`;

@@ -120,6 +120,7 @@ test('the outlook only promises what the rollout can do', async (t) => {
     [{ service: 'fail' }, /^Traffic starts moving back to v1 if this continues and v1 can take/],
     [steppedBack, /^More traffic moves back to v1 within about 2 min/],
     [{ ...steppedBack, step: 0 }, /^v2 may be rolled back if it's at fault/],
+    [{ ...steppedBack, step: 0, service: 'fail' }, /^Stepping back hasn't fixed the service/],
     [{ ...steppedBack, service: 'pass' }, /^v2 regains traffic if/],
     [{ ...steppedBack, service: 'pass', cause: 'analysis' }, /^Traffic may move back to v1 if/],
     [{ plan: { report_only: true } }, /^No automatic rollback because --report-only/],

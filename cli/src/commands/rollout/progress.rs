@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal};
 
 use tokio::time::Instant;
-use trimtab_proto::v1::Rollout;
+use trimtab_proto::v1::{Rollout, SignalVerdict};
 
 use super::verdict;
 use crate::context::Context;
@@ -12,8 +12,8 @@ use crate::output::live::LiveRegion;
 use crate::output::rollout::{description, summary};
 use crate::output::{Output, heartbeat};
 
-/// Logs each change of step, state or cause to stderr. On a terminal, also draws a live status
-/// screen below the log.
+/// Logs to stderr when the step, state or cause changes, or the signals start or stop failing. On a
+/// terminal, also draws a live status screen below the log.
 #[derive(Debug)]
 pub(super) struct Progress {
     output: Output,
@@ -114,5 +114,33 @@ impl Drop for Progress {
 }
 
 fn is_same_position(a: &Rollout, b: &Rollout) -> bool {
-    a.step == b.step && a.state() == b.state() && a.cause() == b.cause()
+    a.step == b.step
+        && a.state() == b.state()
+        && a.cause() == b.cause()
+        && has_failed_signal(a) == has_failed_signal(b)
+}
+
+fn has_failed_signal(rollout: &Rollout) -> bool {
+    let analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
+    analyses
+        .flat_map(|analysis| &analysis.signals)
+        .any(|signal| signal.verdict() == SignalVerdict::Fail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::rollout;
+
+    #[test]
+    fn failing_signal_is_reported_but_new_figures_are_not() {
+        let before = rollout();
+        let mut after = rollout();
+        after.message = "the overall error rate of catalog was 40.1%".into();
+        assert!(is_same_position(&before, &after));
+
+        let analysis = after.targets[0].analysis.as_mut().unwrap();
+        analysis.signals[0].set_verdict(SignalVerdict::Fail);
+        assert!(!is_same_position(&before, &after));
+    }
 }

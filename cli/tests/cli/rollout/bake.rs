@@ -69,7 +69,11 @@ fn verdict_mentions_an_outage_that_affects_both_releases() {
     });
 
     let done = releases.expect(0, "bake catalog v2 --for 6s");
-    let warning = ["requests to catalog failed", "trimtab status catalog"];
+    let warning = [
+        "requests to catalog failed",
+        "every release is failing",
+        "trimtab status catalog",
+    ];
     assert_contains_in_order(&done.stderr, &warning);
 
     // The alarm points at the change that came before it.

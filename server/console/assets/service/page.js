@@ -57,8 +57,10 @@ export function servicePage(service) {
       status.rollout && rolloutCard(status.rollout, status),
       charts(changes, status.deploy?.group),
     );
+    // The rollout's own card explains a hold, and has the buttons that end it.
+    const alarms = status.alarms.filter(({ kind }) => kind !== 'rollout_held');
     return [
-      status.alarms.length > 0 && h('div.card.problem', {}, alarmList(status.alarms)),
+      alarms.length > 0 && h('div.card.problem', {}, alarmList(alarms)),
       warnings(status.warnings),
       status.totals?.is_scraped &&
         notice(

@@ -295,7 +295,27 @@ impl RequestWindow<'_> {
             message += &format!("; {no_instance} couldn't reach any instance");
         }
 
+        let rates = Vec::from_iter(
+            self.routed_groups()
+                .map(|(_, load)| Rate::from_requests(load)),
+        );
+        let fails_like_the_others = |rate: &Rate| {
+            is_high(*rate)
+                && !rates
+                    .iter()
+                    .any(|other| rate.is_significantly_above(*other))
+        };
+        let mut details = Vec::new();
+        if rates.len() > 1 && rates.iter().all(fails_like_the_others) {
+            message += "; every release is failing";
+            details.push(
+                "Look for a shared dependency that's down, or that a new release is overloading"
+                    .to_owned(),
+            );
+        }
+
         Some(Finding {
+            details,
             only_release: self.only_release(),
             ..Finding::new(Subject::Service, message)
         })

@@ -385,3 +385,17 @@ fn healthy_services_have_under_one_false_alarm_in_a_week() {
         );
     }
 }
+
+#[test]
+fn outage_is_only_called_shared_if_the_releases_fail_alike() {
+    for (v1, v2, is_shared) in [(0.4, 0.4, true), (0.1, 0.9, false), (0.4, 0.0, false)] {
+        let mut service = with_share(200.0, 50, failing(v2), 0);
+        service.v1 = failing(v1);
+        service.assert_fires(FindingKind::ServiceHighErrorRate, MINUTE);
+
+        let alarms = &service.fired_alarms;
+        let mut messages = alarms.iter().map(|(_, message)| message);
+        let is_called_shared = messages.any(|message| message.contains("every release is failing"));
+        assert_eq!(is_called_shared, is_shared, "{alarms:?}");
+    }
+}
