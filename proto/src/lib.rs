@@ -135,6 +135,3 @@ pub const COUNTED_INSTANCES_MAX: usize = 64;
 
 /// Maximum number of instances in a load report.
 pub const REPORTED_INSTANCES_MAX: usize = 256;
-
-/// Maximum amount of `--check` output that a rollout stores, in bytes.
-pub const CHECK_OUTPUT_BYTES_MAX: usize = 2_048;

@@ -54,7 +54,8 @@ pub struct PlanArgs {
 #[command(next_help_heading = "Signals")]
 pub struct SignalArgs {
     /// Override a signal's threshold with a ratio to the control (latency=1.5x) or a margin
-    /// (latency=+20ms, error-rate=+1%). Use `--dry-run` to list the signals
+    /// (latency=+20ms, error-rate=+1%). The signals are listed in
+    /// docs/concepts/canary-analysis.md
     #[arg(
         long = "threshold",
         value_name = "SIGNAL=VALUE,...",

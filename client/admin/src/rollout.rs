@@ -83,8 +83,6 @@ pub struct RolloutUpdate {
     pub group: Option<String>,
     /// Reject the update unless the rollout is waiting for a check at this step index.
     pub checked_step: Option<u32>,
-    /// The check's output. Only the last 2 KiB are stored.
-    pub check_output: Option<String>,
 }
 
 /// Selects a rollout.
@@ -157,7 +155,6 @@ impl AdminClient {
                     expected_id: update.expected_id.unwrap_or(0),
                     group: update.group.clone().unwrap_or_default(),
                     checked_step: update.checked_step,
-                    check_output: update.check_output.clone(),
                     options: Some(options),
                 };
                 async move { rollouts(channel).update_rollout(request).await }
@@ -278,7 +275,6 @@ impl RolloutUpdate {
             expected_id: None,
             group: None,
             checked_step: None,
-            check_output: None,
         }
     }
 }

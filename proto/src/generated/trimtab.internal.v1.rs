@@ -11,8 +11,6 @@ pub struct RolloutCheckpoint {
     pub intervals: u32,
     #[prost(uint32, tag = "3")]
     pub elapsed_intervals: u32,
-    #[prost(uint32, tag = "4")]
-    pub evidence_percent: u32,
     #[prost(message, optional, tag = "5")]
     pub waits_for: ::core::option::Option<RolloutFinding>,
     #[prost(uint32, tag = "7")]

@@ -2231,8 +2231,6 @@ pub struct Rollout {
     #[prost(message, optional, tag = "9")]
     #[serde(rename = "step_time_ms", serialize_with = "crate::json::milliseconds")]
     pub step_time: ::core::option::Option<::prost_types::Duration>,
-    #[prost(uint32, tag = "10")]
-    pub evidence_percent: u32,
     #[prost(message, optional, tag = "11")]
     #[serde(serialize_with = "crate::json::timestamp")]
     pub started_at: ::core::option::Option<::prost_types::Timestamp>,
@@ -2258,8 +2256,6 @@ pub struct Rollout {
     pub step_started_at: ::core::option::Option<::prost_types::Timestamp>,
     #[prost(bool, tag = "20")]
     pub can_step_back: bool,
-    #[prost(string, tag = "21")]
-    pub check_output: ::prost::alloc::string::String,
     #[prost(uint32, optional, tag = "22")]
     pub stepped_back_from_basis_points: ::core::option::Option<u32>,
 }
@@ -2410,16 +2406,6 @@ pub struct Metric {
     pub threshold: ::core::option::Option<f64>,
     #[prost(bool, tag = "6")]
     pub exceeds_threshold: bool,
-}
-#[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SignalRule {
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub compares: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub threshold: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -4585,8 +4571,6 @@ pub struct StartRolloutResponse {
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "5")]
     pub dry_run: bool,
-    #[prost(message, repeated, tag = "6")]
-    pub signals: ::prost::alloc::vec::Vec<SignalRule>,
     #[prost(string, tag = "7")]
     pub forecast: ::prost::alloc::string::String,
     #[prost(bool, tag = "8")]
@@ -4606,8 +4590,6 @@ pub struct UpdateRolloutRequest {
     pub checked_step: ::core::option::Option<u32>,
     #[prost(string, tag = "6")]
     pub group: ::prost::alloc::string::String,
-    #[prost(string, optional, tag = "7")]
-    pub check_output: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "5")]
     pub options: ::core::option::Option<ChangeOptions>,
 }

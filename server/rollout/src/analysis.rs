@@ -74,9 +74,6 @@ pub(crate) struct Analysis {
     /// The last interval's findings, or `None` until this leader has analyzed an interval of the
     /// current step.
     pub(crate) findings: Option<Findings>,
-    /// The strongest statistical evidence against the canary from any count-based signal, as an
-    /// e-value.
-    pub(crate) evidence: f64,
     /// Whether the last interval changed state that must survive a leader change.
     pub(crate) needs_checkpoint: bool,
     pub(crate) verdict: CanaryAnalysis,
@@ -184,7 +181,6 @@ impl Analysis {
             gone_intervals: 0,
             unready_at: None,
             findings: None,
-            evidence: 0.0,
             needs_checkpoint: false,
             verdict: checkpoint.analysis.unwrap_or_default(),
             bake: checkpoint.bake,
@@ -496,7 +492,6 @@ impl Analysis {
         interval: &Interval,
     ) -> Vec<(&'static str, Assessment)> {
         let earlier_results = std::mem::take(&mut self.verdict.signals);
-        self.evidence = 0.0;
         self.needs_checkpoint = false;
 
         let mut assessments = Vec::new();
@@ -511,7 +506,6 @@ impl Analysis {
                 .iter()
                 .find(|result| result.name == signal.name);
             let assessment = entry.assess(context, interval, &self.health, earlier);
-            self.evidence = self.evidence.max(assessment.evidence);
             self.needs_checkpoint |= assessment.needs_checkpoint;
             assessments.push((signal.name, assessment));
         }

@@ -29,7 +29,6 @@ use crate::moves::{self, Action, ActionWithReason, Inputs};
 use crate::queries::{Queries, QuerySubject, QueryTarget};
 use crate::reason::{Clause, Reason};
 use crate::sides::Sides;
-use crate::signals::EVIDENCE_THRESHOLD;
 use crate::step::{
     self, INTERVALS_PER_MINUTE, LONG_WINDOW, Phase, SETTLING, Step, TREND, WAIT_MAX,
 };
@@ -165,15 +164,6 @@ impl Analyzer {
         {
             service.record(&snapshot, canary, load);
         }
-
-        let evidence = self
-            .services
-            .iter()
-            .map(|service| service.evidence)
-            .fold(0.0, f64::max);
-        // Evidence grows multiplicatively, so show progress toward the threshold on a log scale.
-        self.state.evidence_percent =
-            (evidence.log(EVIDENCE_THRESHOLD).clamp(0.0, 1.0) * 100.0) as u32;
 
         self.update_timers(rollout);
     }

@@ -53,9 +53,6 @@ pub(crate) struct Assessment {
     pub(crate) classification: Classification,
     pub(crate) findings: Vec<Finding>,
     pub(crate) metrics: Vec<Metric>,
-    /// Strength of the statistical evidence that the canary is worse, as an e-value. Only set by
-    /// signals that count events, such as errors.
-    pub(crate) evidence: f64,
     /// Whether the signal's state should be checkpointed immediately.
     pub(crate) needs_checkpoint: bool,
     /// Fraction of the canary's requests that appeared to succeed but lacked a response feature.

@@ -43,5 +43,5 @@ pub use controller::{Controller, Decision, TICK};
 pub use forecast::Forecast;
 pub use metrics::ScrapeTarget;
 pub use queries::{InvalidQuery, Queries, Query, QueryTarget, check_queries};
-pub use signals::options::{check_options, signal_rules};
+pub use signals::options::check_options;
 pub use step::{Step, interval, short_interval_warning};

@@ -41,95 +41,67 @@ use crate::settings::Settings;
 pub(crate) const SIGNALS: &[Signal] = &[
     Signal {
         name: ERROR_RATE,
-        compares: "failed requests, overall and per method",
         threshold: Some((Threshold::new(1.5, 0.001), MetricUnit::Ratio)),
-        exception: "at least +1% per method",
         source: Source::Counts(Fault::Failure, Weights { all: 0.5, methods: 0.1 }),
     },
     Signal {
         name: SUCCESS_RATE,
-        compares: "unsuccessful requests, overall and per method",
         threshold: Some((Threshold::new(1.5, 0.001), MetricUnit::Ratio)),
-        exception: "at least +1% per method",
         source: Source::Counts(Fault::Unsuccessful, Weights { all: 0.1, methods: 0.05 }),
     },
     Signal {
         name: RESPONSES,
-        compares: "responses missing an expected header, cookie, media type or field",
         threshold: Some((Threshold::new(1.5, 0.05), MetricUnit::Ratio)),
-        exception: "",
         source: Source::Responses { weight: 0.05 },
     },
     Signal {
         name: RESTARTS,
-        compares: "instances that exit without draining",
         threshold: None,
-        exception: "significantly more than the control",
         source: Source::Restarts { weight: 0.2 },
     },
     Signal {
         name: LATENCY,
-        compares: "latency of successful requests: mean, p95, p99 and per-method mean",
         threshold: Some((Threshold::new(1.2, 1.0), MetricUnit::Milliseconds)),
-        exception: "25% higher for percentiles and methods; outside the bake, at least 10x (2x for \
-             earlier steps of 25% or more)",
         source: Source::Latency,
     },
     Signal {
         name: IN_FLIGHT,
-        compares: "in-flight requests, adjusted for traffic share",
         threshold: Some((Threshold::new(3.0, 20.0), MetricUnit::Count)),
-        exception: "",
         source: Source::Means(transfers::in_flight, Schedule::Always),
     },
     Signal {
         name: RESPONSE_SIZE,
-        compares: "drop in mean response size, per method",
         threshold: Some((Threshold::new(10.0, 0.0), MetricUnit::Bytes)),
-        exception: "",
         source: Source::Means(transfers::size, Schedule::Always),
     },
     Signal {
         name: "cpu",
-        compares: "CPU time per request (requires --metrics)",
         threshold: Some((Threshold::new(1.75, 0.0), MetricUnit::Milliseconds)),
-        exception: "at the end of the bake",
         source: Source::Means(resources::cpu, Schedule::AtEndOfBake),
     },
     Signal {
         name: "outbound-requests",
-        compares: "outgoing requests per request served, and their error rate",
         threshold: Some((Threshold::new(1.5, 1.0), MetricUnit::Count)),
-        exception: "+1% for the error rate; at the end of the bake",
         source: Source::Means(resources::outgoing_requests, Schedule::AtEndOfBake),
     },
     Signal {
         name: "resource-growth",
-        compares: "growth in open files, threads and memory (requires --metrics)",
         threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
-        exception: "one-third higher for memory; at the end of the bake",
         source: Source::Means(resources::growth, Schedule::AtEndOfBake),
     },
     Signal {
         name: QUERIES,
-        compares: "each --query result",
         threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
-        exception: "at the end of the bake",
         source: Source::Queries,
     },
     Signal {
         name: TRAFFIC,
-        compares: "the canary's traffic, relative to its share",
         threshold: None,
-        exception: "80% of its share",
         source: Source::Requests,
     },
     Signal {
         name: SERVICE,
-        compares: "service-wide error rate and latency, relative to the baseline",
         threshold: None,
-        exception: "error rate 2x and +1%, latency 3x and +10ms, or those signals' thresholds \
-                    if higher",
         source: Source::Baseline,
     },
 ];
@@ -153,12 +125,8 @@ pub(crate) const EVIDENCE_THRESHOLD: f64 = 100.0;
 #[derive(Debug)]
 pub(crate) struct Signal {
     pub(crate) name: &'static str,
-    /// Describes what the signal compares, for display.
-    compares: &'static str,
     /// The default threshold and its margin's unit, or `None` if the threshold isn't configurable.
     threshold: Option<(Threshold, MetricUnit)>,
-    /// Qualifications displayed after the threshold. May be empty.
-    exception: &'static str,
     pub(crate) source: Source,
 }
 

@@ -4,11 +4,9 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Duration;
 
-use trimtab_proto::CHECK_OUTPUT_BYTES_MAX;
 use trimtab_proto::v1;
 use trimtab_registry::command::{NewCanary, StartRollout, UpdateRollout};
 use trimtab_registry::name::{GroupName, ServiceName};
-use trimtab_registry::printable::is_printable;
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, IfHeld, IfNoData, Plan, State};
@@ -71,7 +69,6 @@ pub(crate) fn parse_update_rollout(
         expected_id,
         group,
         checked_step: request.checked_step,
-        check_output: request.check_output.as_deref().map(printable_tail),
         change: parse_change_options(request.options, identity, at)?,
     })
 }
@@ -178,22 +175,6 @@ fn check_bake(wire: &v1::RolloutPlan) -> Result<(), Invalid> {
         )),
         None => Ok(()),
     }
-}
-
-/// Returns the last [`CHECK_OUTPUT_BYTES_MAX`] bytes of `text`, keeping only printable characters
-/// and newlines.
-fn printable_tail(text: &str) -> String {
-    // Advance to the next character boundary to avoid splitting a UTF-8 sequence.
-    let mut start = text.len().saturating_sub(CHECK_OUTPUT_BYTES_MAX);
-    while !text.is_char_boundary(start) {
-        start += 1;
-    }
-
-    text[start..]
-        .replace('\t', " ")
-        .chars()
-        .filter(|character| *character == '\n' || is_printable(*character))
-        .collect()
 }
 
 /// Converts a duration to whole seconds, rounded up.

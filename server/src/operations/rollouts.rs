@@ -66,7 +66,6 @@ impl Operations {
             return Err(unexpected_outcome(&outcome));
         };
 
-        let signals = trimtab_rollout::signal_rules(&rollout.plan);
         let needs_own_bake =
             rollout.is_bake() && rollout.is_live() && !rollout.plan.covers(&requested_plan);
         let forecast = Forecast::new(
@@ -84,7 +83,6 @@ impl Operations {
         Ok(StartRolloutResponse {
             rollout: Some(description),
             joined,
-            signals,
             changes: route_changes(&route_update),
             warnings: advice::warnings(&route_update.warnings, warnings),
             forecast: forecast.summary,

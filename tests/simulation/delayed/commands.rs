@@ -238,7 +238,6 @@ fn update(action: rollout::Action, change: Change) -> Command {
         expected_id: None,
         group: None,
         checked_step: None,
-        check_output: None,
         change,
     })
 }

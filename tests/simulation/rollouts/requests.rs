@@ -64,7 +64,6 @@ impl World {
                 group: canary.clone(),
                 checked_step: None,
                 change: change.clone(),
-                check_output: None,
             })
         };
         let roll_back = |group| {

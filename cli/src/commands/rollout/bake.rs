@@ -126,7 +126,6 @@ fn announce(response: &StartRolloutResponse, context: &Context) {
 fn print_dry_run(response: &StartRolloutResponse, context: &Context) -> Result<(), CliError> {
     context.output.result(response, |_| {
         screen::render_change(response.rollout(), response.dry_run)
-            + &screen::analysis::render_rules(&response.signals)
     })?;
     context.output.note(change::DRY_RUN);
     Ok(())

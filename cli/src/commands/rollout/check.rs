@@ -12,7 +12,7 @@ use trimtab_admin::rollout::{RolloutKey, RolloutUpdate};
 use trimtab_client::Error;
 use trimtab_proto::v1::{Rollout, RolloutAction};
 
-use self::shell::{CheckResult, Outcome};
+use self::shell::Outcome;
 use super::progress::Progress;
 use crate::error::{CliError, ErrorReason};
 use crate::output::rollout::{awaited_step, has_ended, release, releases, service, share};
@@ -42,8 +42,8 @@ struct Run {
     step: u32,
     /// Label used in messages, such as "the check at 5%".
     name: String,
-    task: AbortOnDropHandle<CheckResult>,
-    result: Option<CheckResult>,
+    task: AbortOnDropHandle<Outcome>,
+    result: Option<Outcome>,
 }
 
 /// Whether a rollout's state is still up to date after [`CheckRunner::advance`].
@@ -115,8 +115,8 @@ impl CheckRunner {
         // Failures are the exception: they must roll back the release even if an operator has since
         // resumed the rollout.
         let is_awaited = awaited == Some(run.step);
-        let must_report = |result: &&CheckResult| {
-            is_awaited || (matches!(result.outcome, Outcome::Failed(_)) && !has_ended(rollout))
+        let must_report = |result: &&Outcome| {
+            is_awaited || (matches!(result, Outcome::Failed(_)) && !has_ended(rollout))
         };
         let Some(result) = run.result.as_ref().filter(must_report) else {
             if !is_awaited {
@@ -179,13 +179,13 @@ impl Run {
     /// Resumes, pauses or aborts the rollout based on `result`.
     async fn report(
         &self,
-        result: &CheckResult,
+        result: &Outcome,
         actor: &str,
         admin: &AdminClient,
         rollout: &Rollout,
         progress: &mut Progress,
     ) -> Result<Delivery, CliError> {
-        let (action, checked_step, description) = match &result.outcome {
+        let (action, checked_step, description) = match result {
             Outcome::Passed => (RolloutAction::Resume, Some(self.step), "passed".to_owned()),
             Outcome::Failed(status) => {
                 (RolloutAction::Abort, None, format!("failed with {status}"))
@@ -198,7 +198,6 @@ impl Run {
         let request = RolloutUpdate {
             expected_id: Some(rollout.id),
             checked_step,
-            check_output: Some(result.output.clone()),
             ..RolloutUpdate::new(service(rollout), action)
         };
         let options = ChangeOptions {

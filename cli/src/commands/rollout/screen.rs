@@ -3,19 +3,16 @@
 use std::fmt::Write;
 
 use trimtab_admin::percent::{Percent, TOTAL_BASIS_POINTS};
-use trimtab_proto::v1::{Rollout, RolloutState, SignalVerdict};
+use trimtab_proto::v1::{Rollout, RolloutState};
 
 use super::verdict;
 use crate::output::format::{author, format_age};
-use crate::output::rollout::{description, has_ended, is_bake, is_failing_since_completion, noun};
+use crate::output::rollout::{description, is_bake, is_failing_since_completion, noun};
 use crate::output::table::{DIM, NOTICE, PLAIN, wrapped};
 
 use self::analysis::Detail;
 
 pub(super) mod analysis;
-
-/// Maximum lines of `--check` output to show. JSON output includes everything the registry stored.
-const OUTPUT_LINES_MAX: usize = 10;
 
 /// Renders `rollout status`.
 ///
@@ -33,13 +30,12 @@ pub(super) fn render(rollout: &Rollout, uses_tls: bool, detail: Detail) -> Strin
             text += &analysis::render(rollout, target, detail);
         }
     }
-    text += &render_check_output(rollout);
 
     if rollout.can_step_back {
         let when = "automatic if the whole service degrades within an hour and before teardown";
         text += &wrapped("step back:", PLAIN, when);
     }
-    text + &render_evidence(rollout) + &render_warnings(rollout)
+    text + &render_warnings(rollout)
 }
 
 /// Renders the result of a change. Dry runs omit the suggested commands, since the state shown is
@@ -51,20 +47,6 @@ pub(super) fn render_change(rollout: &Rollout, dry_run: bool) -> String {
         verdict::render(rollout)
     };
     text + &render_warnings(rollout)
-}
-
-/// Renders the tail of the latest `--check` output.
-fn render_check_output(rollout: &Rollout) -> String {
-    if rollout.check_output.trim().is_empty() {
-        return String::new();
-    }
-
-    let mut text = format!("{DIM}last lines of --check output:{DIM:#}\n");
-    let lines: Vec<&str> = rollout.check_output.lines().collect();
-    for line in &lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..] {
-        let _ = writeln!(text, "  | {line}");
-    }
-    text
 }
 
 /// Renders the plan's steps, with the current one in brackets.
@@ -91,54 +73,6 @@ fn render_steps(rollout: &Rollout) -> String {
     wrapped("steps:", DIM, &text)
 }
 
-/// Shows how close the canary is to being rolled back.
-fn render_evidence(rollout: &Rollout) -> String {
-    // A step back resets the figure, which would then seem to deny the problem that caused it.
-    let has_stepped_back = rollout.stepped_back_from_basis_points.is_some();
-    if has_ended(rollout) || rollout.step.is_none() || has_stepped_back {
-        return String::new();
-    }
-
-    // Hide the evidence figure (how close the canary is to a rollback) if any signal is failing.
-    // The figure is based only on error counts, so it can be low while a signal that compares means
-    // fails, and the screen would then contradict itself.
-    let has_failed_signal = rollout
-        .targets
-        .iter()
-        .flat_map(|target| &target.analysis)
-        .flat_map(|analysis| &analysis.signals)
-        .any(|signal| signal.verdict() == SignalVerdict::Fail);
-    // Also hide the figure once the canaries receive all traffic, since the controls then have no
-    // requests to compare against.
-    let canaries_have_all_traffic = rollout
-        .targets
-        .iter()
-        .all(|target| target.basis_points == TOTAL_BASIS_POINTS);
-    if has_failed_signal || canaries_have_all_traffic {
-        return String::new();
-    }
-    wrapped("evidence:", PLAIN, &format_evidence(rollout))
-}
-
-fn format_evidence(rollout: &Rollout) -> String {
-    let mut analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
-    let has_requests = analyses.any(|analysis| analysis.canary_requests > 0);
-    let result = if rollout.plan().report_only {
-        "hold (--report-only)"
-    } else {
-        "roll back"
-    };
-    match rollout.evidence_percent {
-        // Without any traffic, "0%" would be mistaken for a good result.
-        0 if !has_requests => {
-            "unknown: no canary requests have been analyzed in this step".to_owned()
-        }
-        percent => {
-            format!("{percent}% of what is needed to confirm a higher error rate and {result}")
-        }
-    }
-}
-
 fn render_warnings(rollout: &Rollout) -> String {
     rollout
         .warnings
@@ -160,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn progressing_rollout_shows_its_step_and_its_evidence() {
+    fn progressing_rollout_shows_its_step_and_its_signals() {
         assert_eq!(
             plain(&rollout()),
             "\
@@ -172,7 +106,6 @@ rollout 8790: started 3 min ago by anna: release 42
 steps: 1% 5% [25%] 50% 90% 100%
 pass: error-rate, latency
 skipped: service
-evidence: 0% of what is needed to confirm a higher error rate and roll back
 "
         );
     }

@@ -104,12 +104,7 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
     }
 
     output.result(&response, |_| {
-        let text = screen::render_change(rollout, response.dry_run);
-        if response.dry_run {
-            text + &screen::analysis::render_rules(&response.signals)
-        } else {
-            text
-        }
+        screen::render_change(rollout, response.dry_run)
     })?;
     output.warnings(&response.warnings);
     if response.dry_run {

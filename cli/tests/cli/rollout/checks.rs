@@ -91,8 +91,8 @@ fn check_can_request_retry_and_read_step_variables() {
     let check = "[ $TRIMTAB_ROLLOUT_STEP_SECONDS -ge 4 ] || exit 75; \
                  echo against $TRIMTAB_ROLLOUT_CONTROLS; \
                  age=$(($(date +%s) - TRIMTAB_ROLLOUT_STEP_START)); [ $age -ge 4 ] && [ $age -lt 100 ]";
-    releases.job(&start(), Some(check)).expect(0);
-    assert_eq!(releases.rollout()["check_output"], "against v1\n");
+    let done = releases.job(&start(), Some(check)).expect(0);
+    assert_contains_in_order(&done.stderr, &["against v1\n"]);
 }
 
 #[test]

@@ -100,21 +100,25 @@ fn slow_release_fails_analysis_and_suggests_threshold() {
 }
 
 #[test]
-fn dry_run_lists_the_signals_with_their_thresholds() {
+fn signal_options_are_stored_in_the_plan() {
     let releases = Releases::new(CATALOG);
-    let start = "rollout start catalog v2 --dry-run --threshold latency=1.5x,error-rate=+2% \
+    let start = "rollout start catalog v2 --threshold latency=1.5x,error-rate=+2% \
                  --ignore response-size,success-rate:/shop.Cart/Get";
-    let output = [
-        "error-rate: failed requests",
-        "1.5x and +2%",
-        "success-rate:",
-        "ignoring /shop.Cart/Get",
-        "latency:",
-        "1.5x and +1ms",
-        "response-size:",
-        "ignored",
-    ];
-    assert_contains_in_order(&releases.expect(0, start).stdout, &output);
+    releases.expect(0, start);
+
+    let plan = &releases.rollout()["plan"];
+    let threshold = |signal: &str| {
+        let mut thresholds = plan["thresholds"].as_array().unwrap().iter();
+        thresholds.find(|each| each["signal"] == signal).unwrap()
+    };
+    assert_eq!(threshold("latency")["ratio"], 1.5);
+    assert_eq!(threshold("error-rate")["margin_percent"], 2.0);
+
+    let ignored = json!([
+        {"signal": "response-size", "scope": ""},
+        {"signal": "success-rate", "scope": "/shop.Cart/Get"},
+    ]);
+    assert_eq!(plan["ignore"], ignored);
 }
 
 #[test]
@@ -186,7 +190,7 @@ fn release_without_traffic_is_held_and_raises_alarm() {
     ];
     assert_contains_in_order(&held.stdout, &printed);
     let status = releases.expect(0, "rollout status catalog").stdout;
-    assert_contains_in_order(&status, &["evidence: unknown"]);
+    assert_contains_in_order(&status, &["traffic", "inconclusive"]);
     assert_eq!(releases.rollout()["cause"], "analysis");
     let half = json!({"v1": 5_000, "v2": 5_000});
     assert_eq!(releases.weights("catalog"), half);

@@ -55,13 +55,6 @@ export function rolloutCard(rollout, { service, route, alarms }) {
           'warn',
           `Too few instances are ready in ${controls.join(' + ')} to handle a full rollback.`,
         ),
-      rollout.check_output &&
-        h(
-          'details',
-          {},
-          h('summary', {}, 'Latest --check output'),
-          h('pre.output', {}, rollout.check_output),
-        ),
       rollout.can_step_back &&
         h(
           'p',

@@ -158,7 +158,6 @@ impl Service {
             expected_id: None,
             group: None,
             checked_step: None,
-            check_output: None,
             change: Change::default(),
         }));
     }

@@ -31,7 +31,6 @@ message!(UpdateRollout {
     4 checked_step: Option<u32> = [uint32, optional],
     5 change: Option<Wire<Change>> = [message, optional],
     6 group: Option<String> = [string, optional],
-    7 check_output: Option<String> = [string, optional],
 });
 
 enumeration!(Action {
@@ -85,7 +84,6 @@ message!(Rollout {
     15 checkpoint: Bytes = [bytes = "bytes"],
     16 can_step_back: bool = [bool],
     17 step_started_at: u64 = [uint64],
-    18 check_output: String = [string],
     19 notifications: Vec<Wire<Notification>> = [message, repeated],
     20 stepped_back_from: Option<u32> = [uint32, optional],
     21 has_shipped: bool = [bool],

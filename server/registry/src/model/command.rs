@@ -449,8 +449,6 @@ pub struct UpdateRollout {
     /// The step that a deploy job has checked. If set, the request is rejected unless the rollout
     /// is waiting for a check at this step.
     pub checked_step: Option<u32>,
-    /// The tail of the check's output.
-    pub check_output: Option<String>,
     /// Request metadata, such as the author and reason.
     pub change: Change,
 }

@@ -74,8 +74,6 @@ pub struct Rollout {
     pub is_suspicion_overridden: bool,
     /// When the current step started.
     pub step_started_at: Timestamp,
-    /// The tail of the output from the deploy job's last check.
-    pub check_output: String,
     /// Undelivered webhook notifications, oldest first.
     pub notifications: Vec<Notification>,
     /// The canary analysis state that the leader saved with its last transition. The state machine

@@ -43,7 +43,6 @@ pub(crate) fn update_request(service_name: &str, action: Action, change: Change)
         group: None,
         checked_step: None,
         change,
-        check_output: None,
     }
 }
 

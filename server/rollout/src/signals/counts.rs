@@ -136,7 +136,6 @@ impl Comparison for Counts {
         } else {
             self.assess_not_worse(context)
         };
-        assessment.evidence = evidence;
         assessment.needs_checkpoint = evidence > evidence_before.max(STORED_EVIDENCE_MIN);
         assessment
     }

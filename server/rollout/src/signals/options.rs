@@ -1,9 +1,9 @@
-//! Parses `--threshold` and `--ignore`, and describes a plan's signals.
+//! Parses `--threshold` and `--ignore`.
 
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::requests::method;
 use trimtab_proto::v1::signal_threshold::Limit;
-use trimtab_proto::v1::{IgnoreRule, MetricUnit, SignalRule, SignalThreshold};
+use trimtab_proto::v1::{IgnoreRule, MetricUnit, SignalThreshold};
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::rollout::Plan;
 
@@ -104,16 +104,6 @@ fn is_method_or_feature(name: &str) -> bool {
     name.contains('/')
         || matches!(name, method::OTHER | "compression" | "utf-8")
         || matches!(kind, Some("header" | "cookie" | "type" | "field"))
-}
-
-/// Describes each of a plan's signals and its threshold.
-pub fn signal_rules(plan: &Plan) -> Vec<SignalRule> {
-    let rule = |signal: &Signal| SignalRule {
-        name: signal.name.to_owned(),
-        compares: signal.compares.to_owned(),
-        threshold: signal.describe_threshold(&signal.settings(plan)),
-    };
-    signals_for(plan).map(rule).collect()
 }
 
 /// Returns the signals that apply to a plan.
@@ -237,26 +227,5 @@ impl Signal {
             _ => ("", 1.0),
         };
         MarginUnit { suffix, scale }
-    }
-
-    fn describe_threshold(&self, settings: &Settings) -> String {
-        if settings.is_ignored {
-            return "ignored".to_owned();
-        }
-
-        let Threshold { ratio, margin } = settings.threshold;
-        let MarginUnit { suffix, scale } = self.margin_unit();
-        let numbers = match (margin * scale) as f32 {
-            _ if self.threshold.is_none() => String::new(),
-            0.0 => format!("{ratio}x"),
-            margin => format!("{ratio}x and +{margin}{suffix}"),
-        };
-
-        let mut parts = vec![numbers, self.exception.to_owned()];
-        parts.retain(|part| !part.is_empty());
-        for method in &settings.ignored_methods {
-            parts.push(format!("ignoring {method}"));
-        }
-        parts.join("; ")
     }
 }

@@ -204,7 +204,6 @@ impl Comparison for Responses {
         };
 
         Assessment {
-            evidence,
             needs_checkpoint: evidence > evidence_before.max(STORED_EVIDENCE_MIN),
             bad_response_rate: self.step.bad_responses.mean().unwrap_or(0.0),
             control_loss: self.control_loss(),

@@ -114,7 +114,6 @@ impl Restarts {
         };
         Assessment {
             metrics,
-            evidence,
             ..Assessment::new(
                 classification,
                 build_finding(context, &canary, control.len()),

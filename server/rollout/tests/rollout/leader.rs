@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use trimtab_registry::command::{Change, Command, Teardown, TeardownTarget};
-use trimtab_registry::rollout::{Action, Plan};
+use trimtab_registry::rollout::{Action, Plan, State};
 
 use crate::world::{HEALTHY, Release, World, with_latency};
 
@@ -46,23 +46,19 @@ fn new_leader_keeps_the_evidence_and_the_hold() {
         error_rate: 0.06,
         ..HEALTHY
     };
-    let mut world = World {
+    let failing_world = || World {
         canary,
         ..World::new(Plan::default())
     };
-    let evidence = |world: &World| {
-        world
-            .controller
-            .checkpoint(world.log.rollout().id)
-            .unwrap()
-            .evidence_percent
-    };
-    world.run(1);
-    world.run_until(|world| evidence(world) > 20);
-    let before = evidence(&world);
+    let is_rolled_back = |world: &World| world.log.rollout().state == State::RolledBack;
+    let uninterrupted = failing_world().run_until(is_rolled_back);
+
+    // Gathering the evidence from scratch would take at least four 5-second intervals.
+    let mut world = failing_world();
+    world.run(uninterrupted - 1);
     world.elect();
-    world.run(1);
-    assert!(before > 0 && evidence(&world) >= before, "{before}");
+    let remaining = world.run_until(is_rolled_back);
+    assert!(remaining < 20, "{remaining} s");
 
     let mut world = World {
         canary: with_latency(30.0),

@@ -208,7 +208,6 @@ impl Log {
             group: None,
             checked_step: None,
             change: Change::default(),
-            check_output: None,
         }));
     }
 

@@ -189,7 +189,6 @@ async fn update<T: Into<Preconditions>>(
         group: group.map(|group| group.to_string()).unwrap_or_default(),
         checked_step,
         options: change.options,
-        check_output: None,
     };
     Ok(Json(
         components

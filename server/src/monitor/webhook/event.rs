@@ -44,10 +44,7 @@ impl Event {
             text.extend([": ", &notification.message]);
         }
 
-        let mut description = describe(registry, rollout, None, None);
-        // Check output may contain secrets.
-        description.check_output.clear();
-
+        let description = describe(registry, rollout, None, None);
         let subject = rollout_subject(rollout);
         let id = format!("{subject}-{}-{cluster_id:x}", notification.revision);
         Event {

@@ -1,4 +1,4 @@
-//! Runs the `--check` command with retries, capturing the tail of its output.
+//! Runs the `--check` command with retries.
 
 use std::io::{self, Write};
 use std::process::{ExitStatus, Stdio};
@@ -7,7 +7,6 @@ use std::time::{Duration, UNIX_EPOCH};
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
-use trimtab_proto::CHECK_OUTPUT_BYTES_MAX;
 use trimtab_proto::v1::{Rollout, RolloutTarget};
 
 use crate::output::format::format_seconds;
@@ -28,12 +27,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(super) struct CheckResult {
-    pub(super) outcome: Outcome,
-    pub(super) output: String,
-}
-
-#[derive(Debug)]
 pub(super) enum Outcome {
     Passed,
     Failed(ExitStatus),
@@ -46,22 +39,21 @@ struct Shell {
     child: Child,
 }
 
-pub(super) async fn run(command: String, rollout: Rollout) -> CheckResult {
+pub(super) async fn run(command: String, rollout: Rollout) -> Outcome {
     let plan = rollout.plan();
     let backoff = plan.step_time().unwrap_or(BACKOFF_MAX).min(BACKOFF_MAX);
     let limit = plan.check_timeout().unwrap_or(Duration::MAX);
 
-    let mut output = Vec::new();
     let attempts = async {
         loop {
-            match run_once(&command, &rollout, &mut output).await {
+            match run_once(&command, &rollout).await {
                 Ok(status) if status.code() == Some(EXIT_RETRY) => sleep(backoff).await,
                 result => return result,
             }
         }
     };
 
-    let outcome = match timeout(limit, attempts).await {
+    match timeout(limit, attempts).await {
         Ok(Ok(status)) if status.success() => Outcome::Passed,
         Ok(Ok(status)) if is_start_failure(status) => {
             Outcome::Unknown(format!("could not be started: {status}"))
@@ -69,10 +61,6 @@ pub(super) async fn run(command: String, rollout: Rollout) -> CheckResult {
         Ok(Ok(status)) => Outcome::Failed(status),
         Ok(Err(error)) => Outcome::Unknown(format!("could not be started: {error}")),
         Err(_) => Outcome::Unknown(format!("timed out after {}", format_seconds(limit))),
-    };
-    CheckResult {
-        outcome,
-        output: String::from_utf8_lossy(&output).into_owned(),
     }
 }
 
@@ -82,11 +70,7 @@ fn is_start_failure(status: ExitStatus) -> bool {
         .is_some_and(|code| EXIT_NOT_STARTED.contains(&code))
 }
 
-async fn run_once(
-    command: &str,
-    rollout: &Rollout,
-    output: &mut Vec<u8>,
-) -> io::Result<ExitStatus> {
+async fn run_once(command: &str, rollout: &Rollout) -> io::Result<ExitStatus> {
     let child = shell_command(command, rollout).spawn()?;
     let mut shell = Shell { child };
     let mut pipe = shell.child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
@@ -94,8 +78,6 @@ async fn run_once(
     let copy = async {
         let mut buffer = [0; 4_096];
         while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
-            output.extend_from_slice(&buffer[..length]);
-            output.drain(..output.len().saturating_sub(CHECK_OUTPUT_BYTES_MAX));
             // Echo to stderr, since stdout is reserved for the result. A closed stderr must not
             // fail the check.
             let _ = io::stderr().write_all(&buffer[..length]);

@@ -5,8 +5,7 @@ use std::time::Duration;
 use anstyle::Style;
 use trimtab_admin::percent::Percent;
 use trimtab_proto::v1::{
-    Metric, MetricUnit, Rollout, RolloutCause, RolloutTarget, SignalResult, SignalRule,
-    SignalVerdict,
+    Metric, MetricUnit, Rollout, RolloutCause, RolloutTarget, SignalResult, SignalVerdict,
 };
 
 use crate::output::format::{format_count, format_duration};
@@ -14,28 +13,6 @@ use crate::output::table::{BAD, Cell, DIM, GOOD, NOTICE, PLACEHOLDER, PLAIN, Tab
 
 /// Longest group name that fits in a column heading.
 const HEADING_CHARS_MAX: usize = 10;
-
-/// Lists a plan's signals, with what each compares and its threshold.
-pub(in crate::commands::rollout) fn render_rules(signals: &[SignalRule]) -> String {
-    let mut text = wrapped(
-        "signals:",
-        DIM,
-        "a signal fails if the canary exceeds the control by both the ratio and the margin",
-    );
-    for SignalRule {
-        name,
-        compares,
-        threshold,
-    } in signals
-    {
-        text += &wrapped(
-            &format!("{name}:"),
-            PLAIN,
-            &format!("{compares}. Threshold: {threshold}"),
-        );
-    }
-    text
-}
 
 /// Which signals to show metric values for.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -357,7 +357,6 @@ impl Rollout {
             is_service_hold_overridden: false,
             is_suspicion_overridden: false,
             step_started_at: Timestamp::UNIX_EPOCH,
-            check_output: String::new(),
             notifications: Vec::new(),
             checkpoint: Bytes::new(),
         }

@@ -41,9 +41,6 @@ impl Registry {
 
             let mut rollout = Rollout::clone(&newest);
             let output = registry.apply_action(at, &mut rollout, request)?;
-            if let Some(check_output) = &request.check_output {
-                rollout.check_output.clone_from(check_output);
-            }
             Ok(registry.store_with_outcome(at, rollout, output))
         })
     }

@@ -335,7 +335,6 @@ fn encode_alarms_and_rollouts(
 ) -> fmt::Result {
     let mut alarms: BTreeMap<Labels, f64> = BTreeMap::new();
     let mut states = Vec::new();
-    let mut evidence = Vec::new();
     for service in services {
         let labels_with = |more: Labels| [service_labels(service), more].concat();
         for alarm in &service.alarms {
@@ -358,11 +357,7 @@ fn encode_alarms_and_rollouts(
                 "state",
                 label(rollout.state().as_str_name(), "ROLLOUT_STATE_"),
             );
-            states.push((labels_with(vec![group.clone(), state]), 1.0));
-            evidence.push((
-                labels_with(vec![group]),
-                f64::from(rollout.evidence_percent) / 100.0,
-            ));
+            states.push((labels_with(vec![group, state]), 1.0));
         }
     }
 
@@ -374,10 +369,7 @@ fn encode_alarms_and_rollouts(
     )?;
     let help = "Always 1, labeled with the latest rollout's state. A finished rollout is reported until \
          the next route change";
-    encode_gauges(encoder, "rollout_state", help, states)?;
-    let help =
-        "Evidence against the canary, where 1 triggers a rollback. May be up to a minute old";
-    encode_gauges(encoder, "rollout_evidence_ratio", help, evidence)
+    encode_gauges(encoder, "rollout_state", help, states)
 }
 
 /// Returns the services to export, and how many were omitted because of [`SERVICES_MAX`].
