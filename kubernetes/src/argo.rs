@@ -29,7 +29,7 @@ use kube::{Api, Client, Resource, ResourceExt};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use trimtab_admin::AdminClient;
-use trimtab_proto::v1::Rollout;
+use trimtab_proto::v1::{Rollout, RolloutState};
 
 use crate::apiserver::events::{Event, REFRESH_INTERVAL};
 use crate::apiserver::{self, WATCH_TIMEOUT_SECONDS, describe};
@@ -199,7 +199,11 @@ impl Controller {
             ..ServiceState::default()
         };
         let latest = service.rollouts.first();
-        if latest.is_some_and(|rollout| rollout.stepped_back_from_basis_points.is_some()) {
+        let is_stepped_back = latest.is_some_and(|rollout| {
+            rollout.stepped_back_from_basis_points.is_some()
+                && rollout.state() != RolloutState::RolledBack
+        });
+        if is_stepped_back {
             let history = self.admin.history(name, None).await.inspect_err(log).ok()?;
             service.history = history.changes;
         }

@@ -87,7 +87,13 @@ pub(crate) fn state(rollout: &Rollout) -> String {
             format!("completed after {elapsed}, but was not analyzed")
         }
         RolloutState::Completed => format!("completed after {elapsed}"),
-        RolloutState::RolledBack => format!("rolled back {at}, after {elapsed}"),
+        RolloutState::RolledBack => match rollout.stepped_back_from_basis_points {
+            Some(peak) => {
+                let peak = Percent::from_basis_points(peak);
+                format!("rolled back from {peak}, after {elapsed}")
+            }
+            None => format!("rolled back {at}, after {elapsed}"),
+        },
         RolloutState::TakenOver => format!("taken over {at}, after {elapsed}"),
         RolloutState::Passed if rollout.cause() == RolloutCause::Operator => {
             format!("promoted {at}, after {elapsed}")

@@ -30,8 +30,8 @@ pub struct Acks {
 }
 
 impl Acks {
-    /// Creates a stream that connects on the first call to [`Acks::next`], which fails if no replica
-    /// responds within `timeout`.
+    /// Creates a stream that connects on the first call to [`Acks::next`], which fails if no
+    /// replica responds within `timeout`.
     pub fn new(cluster: Replicas, timeout: Duration, services: Vec<String>, revision: u64) -> Self {
         Self {
             cluster,

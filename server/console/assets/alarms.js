@@ -29,6 +29,10 @@ export function healthBadge(service) {
   const { health, rollout } = service;
   // Reserve red for the root cause so that operators look there first.
   if (health === 'degraded' && likelyCause(service)) return badge('warn', 'Affected');
+  // A held rollout needs an operator, but may have found nothing wrong.
+  const isOnlyHeld = service.alarms.every(({ kind }) => kind === 'rollout_held');
+  if (health === 'degraded' && isOnlyHeld && rollout && !isFailing(rollout))
+    return badge('warn', 'Rollout held');
   // A failing canary doesn't raise an alarm while it's under analysis.
   if (health === 'healthy' && rollout && isFailing(rollout)) return badge('bad', 'Canary failing');
   return badge(HEALTH_TONES[health] ?? 'plain', label(health));

@@ -19,6 +19,8 @@ const TONES = {
   not_analyzed: 'warn',
 };
 
+const STILL_DEGRADED = "Stepping back hasn't fixed the service";
+
 /** Step time below which the analysis windows shrink in proportion. */
 const ANALYSIS_INTERVAL_MS = 5000;
 
@@ -73,11 +75,12 @@ export function isFailing(rollout) {
 
 /**
  * @param {Rollout} rollout
- * @param {boolean} [isServiceUnhealthy] Shows a completed rollout as a warning instead of green.
+ * @param {boolean} [isServiceUnhealthy] Shows a success as a warning instead of green.
  */
 export function rolloutBadge(rollout, isServiceUnhealthy = false) {
   const { state } = rollout;
   if (state === 'completed' && isServiceUnhealthy) return badge('warn', 'Completed with alarms');
+  if (state === 'passed' && isServiceUnhealthy) return badge('warn', 'Passed with alarms');
   if (state === 'completed' && rollout.cause === 'no_data') return badge('warn', 'Not analyzed');
   if (state === 'held' && rollout.cause === 'service_worse') return badge('warn', 'Held');
   if (state === 'progressing' && isFailing(rollout)) return badge('bad', 'Canary failing');
@@ -105,8 +108,10 @@ export function rolloutState(rollout) {
   if (state === 'starting') return `${canaries} waiting to start`;
   const at =
     step === null ? 'before its first step' : `at ${share(shares(rollout)[step] ?? TOTAL_WEIGHT)}`;
-  if (state !== 'progressing') return `${canaries} ${label(state).toLowerCase()} ${at}`;
   const from = rollout.stepped_back_from_basis_points;
+  if (state === 'rolled_back' && from !== null)
+    return `${canaries} rolled back from ${share(from)}`;
+  if (state !== 'progressing') return `${canaries} ${label(state).toLowerCase()} ${at}`;
   if (from !== null) return `${canaries} ${at}, stepped back from ${share(from)}`;
   if (rollout.message) return `${canaries} waiting ${at}`;
   const left = (rollout.step_time_ms ?? 0) - (rollout.step_elapsed_ms ?? 0);
@@ -129,10 +134,18 @@ export function outlook(rollout) {
 
   const isControlWorse = targets.some((target) => target.analysis?.control_problem);
 
-  if (state === 'held')
-    return isControlWorse
-      ? ['Waiting for you to decide', `but ${control} is doing worse than ${canary}`]
-      : ['Waiting for you to roll back or promote', 'unless the problem clears'];
+  const hasSteppedBack = rollout.stepped_back_from_basis_points !== null;
+  const hasFailedSignal = signalsOf(rollout).some(({ verdict }) => verdict === 'fail');
+  const isStillDegraded = step === 0 && hasSteppedBack && serviceVerdicts(rollout).includes('fail');
+
+  if (state === 'held') {
+    if (isControlWorse)
+      return ['Waiting for you to decide', `but ${control} is doing worse than ${canary}`];
+    if (isStillDegraded) return [STILL_DEGRADED, 'so rolling back may not fix it either'];
+    if (hasFailedSignal || isFailing(rollout) || cause !== 'analysis')
+      return ['Waiting for you to roll back or promote', 'unless the problem clears'];
+    return [`Can't tell whether ${canary} is healthy`, 'so promote it or roll it back yourself'];
+  }
   if (state === 'paused') {
     const until = cause === 'check' ? "the deploy job's check passes" : 'you resume or promote it';
     return plan?.report_only || isControlWorse
@@ -141,11 +154,9 @@ export function outlook(rollout) {
   }
   if (state !== 'progressing' && !rollout.can_step_back) return null;
 
-  const hasSteppedBack = rollout.stepped_back_from_basis_points !== null;
   if (hasSteppedBack && cause === 'service_worse' && !isDegraded(rollout))
     return [`${canary} regains traffic`, 'if the service stays healthy and this step passes'];
 
-  const hasFailedSignal = signalsOf(rollout).some(({ verdict }) => verdict === 'fail');
   if (!hasSteppedBack && !hasFailedSignal && !isDegraded(rollout) && !isFailing(rollout))
     return null;
 
@@ -154,11 +165,8 @@ export function outlook(rollout) {
     return ['No automatic rollback', `while ${control} is doing worse than ${canary}`];
 
   // The API doesn't list everything that can block a move, so none is promised unconditionally.
-  if (step === 0 && hasSteppedBack && serviceVerdicts(rollout).includes('fail'))
-    return [
-      "Stepping back hasn't fixed the service",
-      `but ${canary} may still be rolled back if it's at fault`,
-    ];
+  if (isStillDegraded)
+    return [STILL_DEGRADED, `but ${canary} may still be rolled back if it's at fault`];
   if (step === 0)
     return [`${canary} may be rolled back`, `if it's at fault and ${control} can take over`];
   const isPossible = `${control} can take it`;

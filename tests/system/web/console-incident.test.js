@@ -126,6 +126,8 @@ test('the outlook only promises what the rollout can do', async (t) => {
     [{ plan: { report_only: true } }, /^No automatic rollback because --report-only/],
     [{ problem: 'v1 is failing' }, /^No automatic rollback while v1 is doing worse/],
     [{ state: 'held' }, /^Waiting for you to roll back or promote/],
+    [{ state: 'held', ...steppedBack, step: 0, service: 'fail' }, /rolling back may not fix it/],
+    [{ state: 'held', cause: 'analysis', service: 'pass' }, /^Can't tell whether v2 is healthy/],
     [{ state: 'held', problem: 'v1 is failing' }, /but v1 is doing worse than v2$/],
     [{ state: 'paused' }, /^Paused until you resume .* v2 can still be rolled back/],
     [{ state: 'completed', can_step_back: true, service: 'pass' }, /^Traffic starts moving back/],

@@ -286,5 +286,10 @@ catalog v42 held at 25%
         let shown = plain(&rollout);
         let headline = "catalog v42 stepped back from 50% to 1%\n";
         assert!(shown.starts_with(headline), "{shown}");
+
+        rollout.set_state(RolloutState::RolledBack);
+        let shown = plain(&rollout);
+        let headline = "catalog v42 rolled back from 50%,";
+        assert!(shown.starts_with(headline), "{shown}");
     }
 }

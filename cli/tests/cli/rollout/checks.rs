@@ -39,9 +39,9 @@ fn failed_check_rolls_back() {
         Some("[ $TRIMTAB_ROLLOUT_SHARE = 10% ] || { echo too few orders >&2; exit 3; }"),
     );
     let printed = ["rolled back", "the check at 50% failed with exit status: 3"];
-    assert_contains_in_order(&job.expect(ROLLED_BACK).stdout, &printed);
-    let status = releases.expect(0, "rollout status catalog").stdout;
-    assert_contains_in_order(&status, &["| too few orders"]);
+    let done = job.expect(ROLLED_BACK);
+    assert_contains_in_order(&done.stdout, &printed);
+    assert_contains_in_order(&done.stderr, &["too few orders"]);
     assert_eq!(releases.weights("catalog"), only("v1"));
 }
 
@@ -92,7 +92,7 @@ fn check_can_request_retry_and_read_step_variables() {
                  echo against $TRIMTAB_ROLLOUT_CONTROLS; \
                  age=$(($(date +%s) - TRIMTAB_ROLLOUT_STEP_START)); [ $age -ge 4 ] && [ $age -lt 100 ]";
     let done = releases.job(&start(), Some(check)).expect(0);
-    assert_contains_in_order(&done.stderr, &["against v1\n"]);
+    assert!(done.stderr.contains("against v1\n"), "{}", done.stderr);
 }
 
 #[test]

@@ -111,8 +111,8 @@ fn signal_options_are_stored_in_the_plan() {
         let mut thresholds = plan["thresholds"].as_array().unwrap().iter();
         thresholds.find(|each| each["signal"] == signal).unwrap()
     };
-    assert_eq!(threshold("latency")["ratio"], 1.5);
-    assert_eq!(threshold("error-rate")["margin_percent"], 2.0);
+    assert_eq!(threshold("latency")["limit"]["ratio"], 1.5);
+    assert_eq!(threshold("error-rate")["limit"]["margin_percent"], 2.0);
 
     let ignored = json!([
         {"signal": "response-size", "scope": ""},

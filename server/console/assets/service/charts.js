@@ -48,6 +48,9 @@ const Y_AXIS_WIDTH = 50;
 /** @type {Values} */
 const NO_REQUESTS = { rate: 0, failed: null, p50: null, p99: null };
 
+/** With fewer requests, the legend shows a count instead of an error rate. */
+const RATE_REQUESTS_MIN = 20;
+
 /** @type {number | undefined} The time selected with the pointer or keyboard. */
 let cursor;
 
@@ -267,7 +270,13 @@ function errorRateChart(scene, windowMs, overlay) {
     overlay,
   );
   const note = `${duration(windowMs)} average`;
-  return chart(scene, 'Error rate', note, ({ failed }) => percent(failed), drawing);
+  const readout = (/** @type {Values} */ { failed, rate }) => {
+    const requests = Math.ceil((rate * windowMs) / 1000);
+    // "0%" of a few requests would make a failing release look healthy.
+    if (failed === null || requests >= RATE_REQUESTS_MIN) return percent(failed);
+    return `${Math.round(failed * requests)} of ${requests}`;
+  };
+  return chart(scene, 'Error rate', note, readout, drawing);
 }
 
 /** @type {(scene: Scene, overlay: Child) => Child} */

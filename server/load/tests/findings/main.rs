@@ -389,8 +389,10 @@ fn healthy_services_have_under_one_false_alarm_in_a_week() {
 #[test]
 fn outage_is_only_called_shared_if_the_releases_fail_alike() {
     for (v1, v2, is_shared) in [(0.4, 0.4, true), (0.1, 0.9, false), (0.4, 0.0, false)] {
-        let mut service = with_share(200.0, 50, failing(v2), 0);
+        let mut service = with_share(200.0, 50, HEALTHY, 0);
+        service.run(MINUTE);
         service.v1 = failing(v1);
+        service.v2 = failing(v2);
         service.assert_fires(FindingKind::ServiceHighErrorRate, MINUTE);
 
         let alarms = &service.fired_alarms;

@@ -428,7 +428,7 @@ impl Rollout {
         self.changed_at = change.at;
 
         self.can_step_back = false;
-        if !self.is_live() {
+        if !self.is_live() && state != State::RolledBack {
             self.stepped_back_from = None;
         }
         self.awaits_teardown &= state == State::Completed;

@@ -62,7 +62,7 @@ pub struct Rollout {
     /// Whether the rollout has completed but will still step back if a service degrades.
     pub can_step_back: bool,
     /// The position that the rollout first stepped back from. Cleared when the rollout has returned
-    /// there or is promoted.
+    /// there or is promoted, but kept after a rollback.
     pub stepped_back_from: Option<u32>,
     /// Whether the canaries have ever received 100% of traffic.
     pub has_shipped: bool,

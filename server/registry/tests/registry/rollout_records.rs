@@ -144,6 +144,15 @@ fn step_back_leads_to_the_first_step_and_is_undone_in_one_move() {
 }
 
 #[test]
+fn rollback_remembers_where_the_step_back_began() {
+    let mut world = World::rolling_out();
+    (0..3).for_each(|_| world.apply_move(Move::Advance));
+    world.apply_move(Move::StepBack);
+    world.apply_move(Move::RollBack);
+    assert_eq!(world.rollout().stepped_back_from, Some(3));
+}
+
+#[test]
 fn operator_decision_prevents_stepping_back() {
     let mut world = World::rolling_out();
     world.apply(&update_rollout(Action::PromoteAll)).unwrap();

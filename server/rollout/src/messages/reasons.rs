@@ -33,8 +33,9 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
         Clause::WaitingAtStep => "waiting at this step".into(),
         Clause::MayBeWarmingUp => "waiting in case the canary is still warming up".into(),
         Clause::BaselineRequired => String::from(
-            "there is no baseline from the previous release, which a bake above 50% requires. To \
-             continue without one, bake again with --restart --if-no-data continue",
+            "the release can't be analyzed above 50%, because there is no baseline from the \
+             previous release. To continue without one, bake again with --restart --if-no-data \
+             continue",
         ),
         Clause::AwaitingCallers => "polling callers haven't picked up the new weights yet".into(),
         Clause::AwaitingCheck(share) => format!(

@@ -15,6 +15,9 @@ use super::*;
 use crate::callers::views::fallback::testing::Catalog;
 use crate::monitor::alarms::texts;
 
+const SHARED: &str = "every release is failing (last 10 s). Look for a shared dependency that's \
+                      down, or that a new release is overloading";
+
 /// Returns the alarms raised by a single 10-second window.
 fn alarms_of(view: &ServiceView, recent: &ServiceLoad) -> Vec<Alarm> {
     let evidence = Evidence {
@@ -85,8 +88,10 @@ fn false_successes_neither_hide_failures_nor_blame_another_identity() {
     let (view, failing) = half_and_half([("v41", load(600, 300)), ("v44", load(600, 300))]);
     let (_, forged) = half_and_half([("v41", load(99_000, 0)), ("v44", load(99_000, 0))]);
     let reports = [("web", &failing), ("eve", &forged)];
-    let alarm = "50.0% of 1200 requests to catalog failed (last 10 s). web reported 600 of the \
-                 600 failed requests";
+    let alarm = format!(
+        "50.0% of 1200 requests to catalog failed; {SHARED}. web reported 600 of the 600 failed \
+         requests"
+    );
     assert_eq!(texts(alarms_of(&view, &observed(&reports))), [alarm]);
 
     let (_, canary) = half_and_half([("v41", load(1_500, 45)), ("v44", load(1_500, 450))]);
@@ -110,11 +115,15 @@ fn false_successes_neither_hide_failures_nor_blame_another_identity() {
 #[test]
 fn service_wide_errors_raise_an_alarm() {
     let both = [("v41", load(600, 600)), ("v44", load(600, 600))];
-    assert_failures(both, &["all 1200 requests to catalog failed (last 10 s)"]);
+    let alarm = format!("all 1200 requests to catalog failed; {SHARED}");
+    assert_failures(both, &[&alarm]);
     let alarm = "all 600 requests to catalog failed; 600 couldn't reach any instance (last 10 s)";
     assert_failures([("v41", load(0, 0)), ("", load(600, 600))], &[alarm]);
-    let alarm = "30.0% of 1200 requests to catalog failed (last 10 s)";
-    assert_failures([("v41", load(600, 180)), ("v44", load(600, 180))], &[alarm]);
+    let alarm = format!("30.0% of 1200 requests to catalog failed; {SHARED}");
+    assert_failures(
+        [("v41", load(600, 180)), ("v44", load(600, 180))],
+        &[&alarm],
+    );
     assert_failures([("v41", load(9, 9)), ("v44", load(0, 0))], &[]);
     assert_failures([("v41", load(600, 24)), ("v44", load(600, 24))], &[]);
 }
