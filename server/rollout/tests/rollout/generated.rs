@@ -44,10 +44,10 @@ const COLUMNS: [Range<f64>; 6] = [
 ];
 
 /// Held-out seeds for the published tables. The analysis was never tuned on them.
-const DOCS_SEEDS: Range<u64> = 1_000_000..1_002_000;
+const DOCS_SEEDS: Range<u64> = 7_000_000..7_010_000;
 
 /// How many of those runs may make a move that does lasting harm, however they're deployed.
-const HARMFUL_MOVES_MAX: usize = 11;
+const HARMFUL_MOVES_MAX: usize = 55;
 
 struct Rollout<O = Outcome> {
     seed: u64,
@@ -71,13 +71,13 @@ const ROWS: &[Row] = {
         Row("Nothing is broken: ships without a hold", Rollout::is_fault_free, Fraction(Outcome::has_shipped_without_a_hold)),
         Row("Nothing is broken: median minutes to ship", Rollout::is_fault_free, Median(|outcome| outcome.summary.shipped_at)),
         Row("A healthy release is rolled back, whatever else is broken", Rollout::has_healthy_release, Fraction(Outcome::is_rolled_back)),
-        Row("Initial error rate of 30% or more: ships", |rollout| rollout.has_error_rate(0.3..2.0), Fraction(Outcome::has_shipped)),
+        Row("Initial error rate of 30% or more: isn't stopped", |rollout| rollout.has_error_rate(0.3..2.0), Fraction(Outcome::is_not_stopped)),
         Row("Initial error rate of 30% or more: rolled back", |rollout| rollout.has_error_rate(0.3..2.0), Fraction(Outcome::is_rolled_back)),
         Row("Initial error rate of 30% or more: median requests harmed", |rollout| rollout.has_error_rate(0.3..2.0), Median(|outcome| Some(outcome.avoidable_harm))),
-        Row("Initial error rate of 2% to 30%: ships", |rollout| rollout.has_error_rate(0.02..0.3), Fraction(Outcome::has_shipped)),
-        Row("Slow from the start, steadily or in bursts: ships", Rollout::is_slow, Fraction(Outcome::has_shipped)),
-        Row("Steadily slow from the start: median slow requests", |rollout| rollout.is_slow() && !rollout.is_slow_in_bursts(), Median(|outcome| Some(outcome.avoidable_harm / SLOW_HARM))),
-        Row("Slow from the start, only in bursts: ships", Rollout::is_slow_in_bursts, Fraction(Outcome::has_shipped)),
+        Row("Initial error rate of 2% to 30%: isn't stopped", |rollout| rollout.has_error_rate(0.02..0.3), Fraction(Outcome::is_not_stopped)),
+        Row("Steadily slow from the start: isn't stopped", Rollout::is_steadily_slow, Fraction(Outcome::is_not_stopped)),
+        Row("Steadily slow from the start: median slow requests", Rollout::is_steadily_slow, Median(|outcome| Some(outcome.avoidable_harm / SLOW_HARM))),
+        Row("Slow from the start, only in bursts: isn't stopped", Rollout::is_slow_in_bursts, Fraction(Outcome::is_not_stopped)),
         Row("Overloads a shared dependency: still doing harm", Rollout::overloads_dependency, Fraction(|outcome| outcome.is_still_harmful)),
         Row("Release goes bad later: still doing harm", Rollout::breaks_later, Fraction(|outcome| outcome.is_still_harmful)),
         Row("The old release breaks: the new one ships", Rollout::has_broken_control, Fraction(Outcome::has_shipped)),
@@ -131,6 +131,10 @@ impl<O> Rollout<O> {
 
     fn is_slow_in_bursts(&self) -> bool {
         self.is_slow() && self.first_fault().is_some_and(|fault| fault.seconds < 60.0)
+    }
+
+    fn is_steadily_slow(&self) -> bool {
+        self.is_slow() && !self.is_slow_in_bursts()
     }
 
     fn overloads_dependency(&self) -> bool {

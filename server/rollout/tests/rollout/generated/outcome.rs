@@ -142,6 +142,11 @@ impl Outcome {
         self.summary.shipped_at.is_some()
     }
 
+    /// A bad release that's held at a harmful share hasn't been stopped either.
+    pub(crate) fn is_not_stopped(&self) -> bool {
+        self.has_shipped() || self.is_still_harmful
+    }
+
     pub(crate) fn has_shipped_without_a_hold(&self) -> bool {
         self.has_shipped()
             && (self.summary.held_at.is_none() || self.summary.held_at > self.summary.shipped_at)

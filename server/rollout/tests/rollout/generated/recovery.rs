@@ -23,11 +23,12 @@ use super::service::{Autoscaler, Effect, Fault, FaultLocation, Service};
 use super::{compare_with_docs, seeds_from_env};
 use crate::registry::bake_for;
 
-const TABLE_HEADER: &str = "| Scene | Most traffic back after (median) | Stepped back | Held | \
-    Rolled back | Median harm | Worst harm | Still doing harm |\n|---|--:|--:|--:|--:|--:|--:|--:|\n";
+const TABLE_HEADER: &str = "| Scene | Runs | Most traffic back after (median) | Stepped back | Held \
+    | Rolled back | Median harm | Worst harm | Still doing harm |\n\
+    |---|--:|--:|--:|--:|--:|--:|--:|--:|\n";
 
 /// Seeds for the published table. Avoid them when tuning.
-const DOCS_FIRST_SEED: u64 = 2_000_000;
+const DOCS_FIRST_SEED: u64 = 8_000_000;
 const DOCS_SERVICES: usize = 100;
 
 const RATES: Range<f64> = 3.0..f64::INFINITY;
@@ -274,7 +275,10 @@ impl Scene {
         services.into_par_iter().map(play_one).collect()
     }
 
-    fn table_row(&self, outcomes: &[Outcome]) -> String {
+    fn table_row(&self, mut outcomes: Vec<Outcome>) -> String {
+        // A scene that resizes the service can keep it from shipping, so its incident never starts.
+        outcomes.retain(Outcome::has_shipped);
+
         let count = |predicate: fn(&Outcome) -> bool| {
             outcomes.iter().filter(|outcome| predicate(outcome)).count()
         };
@@ -284,8 +288,9 @@ impl Scene {
         let harm = outcomes.iter().map(|outcome| outcome.outage_seconds);
 
         format!(
-            "| {} | {back_after} | {} | {} | {} | {:.0} s | {:.0} s | {} |",
+            "| {} | {} | {back_after} | {} | {} | {} | {:.0} s | {:.0} s | {} |",
             self.0,
+            outcomes.len(),
             count(|outcome| !shares_since_shipping(outcome).is_sorted()),
             count(|outcome| outcome.summary.was_held()),
             count(Outcome::is_rolled_back),
@@ -473,7 +478,7 @@ fn healthy_release_ends_up_with_all_traffic() {
 #[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
 fn docs_table_matches_the_scenes() {
     let services = healthy_services(DOCS_FIRST_SEED, DOCS_SERVICES, &RATES);
-    let rows = SCENES.map(|scene| scene.table_row(&scene.play(&services)));
+    let rows = SCENES.map(|scene| scene.table_row(scene.play(&services)));
     compare_with_docs(TABLE_HEADER, &rows.join("\n"));
 }
 
@@ -494,7 +499,7 @@ fn print_each_scene() {
         for ((seed, service), outcome) in services.iter().zip(&outcomes) {
             println!("{}: {seed} {service:.3?} {outcome:?}", scene.0);
         }
-        table += &(scene.table_row(&outcomes) + "\n");
+        table += &(scene.table_row(outcomes) + "\n");
     }
     println!("{table}");
 }
