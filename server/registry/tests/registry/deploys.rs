@@ -90,6 +90,22 @@ fn new_deploy_keeps_a_deliberate_split_and_its_buckets() {
 }
 
 #[test]
+fn rollback_keeps_a_rebalanced_split_despite_rounding_in_later_steps() {
+    let mut world = releases();
+    let split = weights(&[("a", 5_000), ("b", 5_000)]);
+    let rebalanced = weights(&[("a", 1_000), ("b", 4_000), ("c", 5_000)]);
+    for target in [split, canary("c", 5_000), rebalanced, canary("c", 9_997)] {
+        world
+            .apply(&shift(vec![to("s", target)], forced()))
+            .unwrap();
+    }
+    assert_eq!(world.weights("s"), "a=1 b=2 c=9997");
+
+    world.rollback().unwrap();
+    assert_eq!(world.weights("s"), "a=2000 b=8000");
+}
+
+#[test]
 fn new_deploy_waits_for_a_shipped_release_to_be_accepted() {
     for deploy in gradual_deploys("c") {
         let mut world = releases();

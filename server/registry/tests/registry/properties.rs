@@ -1,12 +1,16 @@
 //! Properties that hold after any sequence of commands.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use trimtab_registry::command::{Change, Command};
+use trimtab_registry::name::GroupName;
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::revision::Revision;
-use trimtab_registry::route::{BasisPoints, WHOLE};
+use trimtab_registry::route::{BasisPoints, WHOLE, Weights};
 use trimtab_registry::snapshot::Snapshot;
 use trimtab_registry::state::Registry;
 
@@ -48,7 +52,7 @@ pub(crate) fn without_revisions(outcome: Outcome) -> Outcome {
         Outcome::Shifted(mut routed) | Outcome::RolledBack(mut routed) => {
             routed.revision = none;
             for change in &mut routed.changes {
-                let change = std::sync::Arc::make_mut(change);
+                let change = Arc::make_mut(change);
                 change.revision = none;
             }
             Outcome::Shifted(routed)
@@ -58,7 +62,7 @@ pub(crate) fn without_revisions(outcome: Outcome) -> Outcome {
             joined,
             routed,
         } => {
-            let changed = std::sync::Arc::make_mut(&mut rollout);
+            let changed = Arc::make_mut(&mut rollout);
             (changed.id, changed.route_revision) = (none, none);
             let Outcome::Shifted(routed) = without_revisions(Outcome::Shifted(routed)) else {
                 panic!("unexpected outcome");
@@ -86,6 +90,12 @@ pub(crate) fn without_revisions(outcome: Outcome) -> Outcome {
 pub(crate) fn round_trip(registry: &Registry) -> Registry {
     let snapshot = Snapshot::decode(encode(registry).into()).unwrap();
     Registry::restore(snapshot).unwrap()
+}
+
+/// Returns whether `after` only changes `release`'s share of `before`, scaling the other groups.
+fn is_step(release: &GroupName, before: &Weights, after: &Weights) -> bool {
+    let share = BasisPoints::new(after.get(release)).unwrap();
+    before.with_share(release, share).as_ref() == Some(after)
 }
 
 proptest! {
@@ -156,8 +166,8 @@ proptest! {
         }
     }
 
-    /// Rolling back a group restores the last weights that excluded it. If other groups have
-    /// changed since, they keep their current proportions instead. The policy is unaffected, and
+    /// Rolling back a group restores the last weights that excluded it. If the other groups have
+    /// been rebalanced since, they keep those proportions instead. The policy is unaffected, and
     /// naming any other release moves no traffic.
     #[test]
     fn rollback_of_a_group_restores_the_last_weights_without_it(
@@ -165,8 +175,12 @@ proptest! {
     ) {
         let mut world = World::with(&GROUPS.map(|name| (name, 1)));
         let route = |world: &World| world.registry.view(&service("s")).unwrap().route;
-        let mut earlier = vec![route(&world)];
+
+        // For each release, the weights that last set the other groups' proportions. Canary steps
+        // don't count, since they only affect those proportions through rounding.
+        let mut chosen = BTreeMap::from([(group(GROUPS[0]), route(&world).weights.clone())]);
         for (target, policy) in moves {
+            let before = route(&world);
             let mut request = to("s", target);
             request.policy = policy;
             // The shift may be rejected, for example if a canary has no other active group.
@@ -176,15 +190,22 @@ proptest! {
             // Replacing a canary is equivalent to rolling it back first.
             if update.is_ok_and(|update| describe_notices(&update.warnings).contains("previous canary")) {
                 without_canary.rollback().unwrap();
-                earlier.push(route(&without_canary));
             }
-            earlier.push(route(&world));
+
+            let after = &route(&world).weights;
+            for (name, _) in after.iter() {
+                if before.weights.get(name) == 0 {
+                    chosen.insert(name.clone(), route(&without_canary).weights.clone());
+                } else if !is_step(name, &before.weights, after) && !is_step(name, &chosen[name], after) {
+                    chosen.insert(name.clone(), after.clone());
+                }
+            }
         }
+
         let now = route(&world);
         for name in GROUPS.map(group) {
             let mut world = World { registry: world.registry.clone(), ..World::default() };
             let rolled_back = world.routed(&rollback("s", Undo::Group(Some(name.clone()))));
-            let without = earlier.iter().rev().find(|route| route.weights.get(&name) == 0);
             let after = route(&world);
             let stored = world.registry.service(&service("s")).unwrap();
             prop_assert_eq!(after.policy, now.policy);
@@ -193,17 +214,14 @@ proptest! {
                 prop_assert_eq!(&after.weights, &now.weights);
                 continue;
             }
-            let since: Vec<_> = earlier.iter().rev().take_while(|route| route.weights.get(&name) > 0).collect();
-            let only_steps = since.windows(2).all(|pair| {
-                let share = BasisPoints::new(pair[0].weights.get(&name)).unwrap();
-                pair[1].weights.with_share(&name, share).as_ref() == Some(&pair[0].weights)
-            });
-            let rest = WHOLE - now.weights.get(&name);
-            if only_steps {
-                prop_assert_eq!(&after.weights, &without.unwrap().weights);
+
+            let chosen = &chosen[&name];
+            let rest = WHOLE - chosen.get(&name);
+            if rest == WHOLE {
+                prop_assert_eq!(&after.weights, chosen);
             } else {
                 prop_assert_eq!(after.weights.get(&name), 0);
-                for (other, weight) in now.weights.iter().filter(|(other, _)| **other != name) {
+                for (other, weight) in chosen.iter().filter(|(other, _)| **other != name) {
                     prop_assert!(after.weights.get(other).abs_diff(weight * WHOLE / rest) <= 1);
                 }
             }
