@@ -5,7 +5,7 @@
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
-use crate::{duration, timestamp, v1};
+use crate::{duration, internal, timestamp, v1};
 
 /// Defines getters that convert a field with `$parse`.
 macro_rules! parsed {
@@ -71,4 +71,17 @@ required! {
     StartRolloutResponse { rollout: Rollout }
     UpdateRolloutResponse { rollout: Rollout }
     View { route: Route }
+}
+
+impl internal::v1::RolloutCheckpoint {
+    /// Returns the field's value, or the default message if it's unset.
+    pub fn progress(&self) -> &internal::v1::StepProgress {
+        static EMPTY: LazyLock<internal::v1::StepProgress> = LazyLock::new(Default::default);
+        self.progress.as_ref().unwrap_or(&EMPTY)
+    }
+
+    /// Returns the control's failure in an earlier step back, if it still counts.
+    pub fn control_failure(&self) -> Option<&internal::v1::ControlFailure> {
+        self.incidents.as_ref()?.control_failure.as_ref()
+    }
 }

@@ -44,7 +44,7 @@ use crate::signals::options::{settings_for, signals_for};
 use crate::signals::{
     Comparison, ERROR_RATE, IN_FLIGHT, LATENCY, RESTARTS, SUCCESS_RATE, Signal, Source, TRAFFIC,
 };
-use crate::step::{self, INTERVALS_PER_MINUTE, Phase, Step, interval_seconds};
+use crate::step::{self, INTERVALS_PER_MINUTE, Stage, Step, interval_seconds};
 
 /// Time allowed for callers to connect to a newly ready canary and start reporting.
 const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(6);
@@ -128,8 +128,6 @@ pub(crate) struct Snapshot<'a> {
     pub(crate) step: Option<Step>,
     /// Intervals elapsed in this step, including idle ones.
     pub(crate) elapsed: u32,
-    /// Whether the rollout reached this step by stepping back.
-    pub(crate) is_stepping_back: bool,
     pub(crate) now: Timestamp,
 }
 
@@ -218,7 +216,7 @@ impl Analysis {
         let is_step_back = step.share < self.verdict.basis_points;
         self.health.start_step(is_step_back);
         self.metrics.start_step();
-        if step.phase >= Phase::Bake {
+        if step.stage >= Stage::Bake {
             // From the bake onward, each step starts new query windows. Earlier steps share their
             // windows, because those steps only check that the queries work and may be shorter than
             // a window.
@@ -235,7 +233,7 @@ impl Analysis {
         if is_step_back && !has_verdict(&self.verdict, IN_FLIGHT, SignalVerdict::Fail) {
             self.shared.preexisting_streams = None;
         }
-        if step.phase == Phase::FullTraffic {
+        if step.stage == Stage::FullTraffic {
             // The control goes idle now, so it will be cold again if the rollout steps back.
             self.shared.control_cold_starts = ColdStarts::default();
         }
@@ -443,7 +441,6 @@ impl Analysis {
             ready,
             clock: shared.clock,
             elapsed_intervals: snapshot.elapsed,
-            is_stepping_back: snapshot.is_stepping_back,
             now: snapshot.now,
             requests: Sides::new(verdict.canary_requests, verdict.control_requests),
             origin: interval.origin,
@@ -475,7 +472,7 @@ impl Analysis {
             .iter()
             .rfind(|restart| restart.is_canary)
             .map(|restart| restart.exit.at);
-        let first_step_at = (rollout.step == Some(0)).then_some(rollout.step_started_at);
+        let first_step_at = (rollout.step() == Some(0)).then_some(rollout.step_started_at);
 
         let grace_period = CONNECT_GRACE_PERIOD + step::interval(&rollout.plan);
         let mut starts = [self.unready_at, restarted_at, first_step_at]
@@ -497,7 +494,7 @@ impl Analysis {
         let mut assessments = Vec::new();
         for entry in &mut self.signals {
             let signal = entry.signal;
-            let has_control = context.step.phase < Phase::FullTraffic;
+            let has_control = context.step.stage < Stage::FullTraffic;
             if !has_control && !signal.works_without_control(&context.rollout.plan) {
                 continue;
             }
@@ -609,7 +606,7 @@ fn cause_for(classification: Classification) -> Cause {
 }
 
 impl SignalState {
-    /// Evaluates the signal for an interval, then adjusts the result for the plan and phase.
+    /// Evaluates the signal for an interval, then adjusts the result for the plan and stage.
     ///
     /// `earlier` is the signal's result from the previous interval of this step.
     fn assess(
@@ -639,7 +636,7 @@ impl SignalState {
         } else if let Some(earlier) = earlier
             && earlier.verdict() == SignalVerdict::Fail
             && is_count_based
-            && context.step.phase <= Phase::Bake
+            && context.step.stage <= Stage::Bake
         {
             // The signal already failed in this step, but the rollback was blocked. Keep the
             // failing verdict even if the errors have since stopped.
@@ -658,7 +655,7 @@ impl SignalState {
             && context.rollout.plan.if_no_data == IfNoData::Continue
         {
             assessment.classification = Classification::Skipped;
-        } else if context.step.phase == Phase::AfterBake
+        } else if context.step.stage == Stage::AfterBake
             && matches!(
                 assessment.classification,
                 Classification::WorseMean | Classification::SustainedWorseMean

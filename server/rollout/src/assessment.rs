@@ -26,8 +26,6 @@ pub(crate) struct Context<'a> {
     pub(crate) clock: Clock,
     /// Intervals elapsed in this step, including idle ones.
     pub(crate) elapsed_intervals: u32,
-    /// Whether the rollout reached this step by stepping back.
-    pub(crate) is_stepping_back: bool,
     pub(crate) now: Timestamp,
     /// Requests to each release in this step.
     pub(crate) requests: Sides<u64>,
@@ -102,7 +100,7 @@ impl Context<'_> {
     /// Requests are counted when they complete. During this minute, requests sent before the step
     /// back may still time out, which would skew a comparison.
     pub(crate) fn is_after_step_back(&self) -> bool {
-        self.is_stepping_back && self.elapsed_intervals < INTERVALS_PER_MINUTE
+        self.rollout.phase.is_descending() && self.elapsed_intervals < INTERVALS_PER_MINUTE
     }
 
     pub(crate) fn is_step_time_elapsed(&self) -> bool {

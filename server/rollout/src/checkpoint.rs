@@ -1,7 +1,9 @@
 //! Helpers for reading rollout checkpoints and encoding their findings.
 
 use prost::Message as _;
-use trimtab_proto::internal::v1::{RolloutCheckpoint, RolloutFinding, ServiceCheckpoint};
+use trimtab_proto::internal::v1::{
+    ControlFailure, Incidents, RolloutCheckpoint, RolloutFinding, ServiceCheckpoint, StepProgress,
+};
 use trimtab_proto::v1::{CanaryAnalysis, RolloutCause, SignalVerdict};
 use trimtab_registry::rollout::{Cause, Finding, Rollout};
 
@@ -46,21 +48,30 @@ pub fn stored_checkpoint(rollout: &Rollout) -> RolloutCheckpoint {
             shared: service.shared,
             ..ServiceCheckpoint::default()
         });
+    // The new bake gets its own trial.
+    let control_failure = stored
+        .incidents
+        .and_then(|incidents| incidents.control_failure);
+    let incidents = Incidents {
+        control_failure: control_failure.map(|failure| ControlFailure {
+            is_trial: false,
+            ..failure
+        }),
+        ..Incidents::default()
+    };
     RolloutCheckpoint {
         rollout_id: rollout.id.0,
         services: services.collect(),
-        is_rollback_unsafe: stored.is_rollback_unsafe,
-        step_back_reason: stored.step_back_reason,
+        incidents: Some(incidents),
         ..RolloutCheckpoint::default()
     }
 }
 
-/// Returns whether the checkpoint belongs to the rollout's current step.
+/// Returns whether `progress` belongs to the rollout's current step.
 ///
 /// Start times are compared too, because a rollout can leave a step and return between checkpoints.
-pub fn is_for_current_step(checkpoint: &RolloutCheckpoint, rollout: &Rollout) -> bool {
-    checkpoint.step == rollout.position()
-        && checkpoint.step_started_at_ms == rollout.step_started_at.as_millis()
+pub fn is_for_current_step(progress: &StepProgress, rollout: &Rollout) -> bool {
+    progress.step == rollout.step() && progress.started_at_ms == rollout.step_started_at.as_millis()
 }
 
 /// Returns whether the rollout can detect service-wide degradation, which requires a baseline.

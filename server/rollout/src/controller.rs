@@ -301,8 +301,9 @@ impl TrackedRollout {
 
     fn checkpoint(&self) -> RolloutCheckpoint {
         let mut checkpoint = self.analyzer.checkpoint();
-        if checkpoint.waits_for.is_none() {
-            checkpoint.waits_for = self.teardown_rejection.as_ref().map(finding_to_wire);
+        let progress = checkpoint.progress.get_or_insert_default();
+        if progress.waits_for.is_none() {
+            progress.waits_for = self.teardown_rejection.as_ref().map(finding_to_wire);
         }
         checkpoint
     }
@@ -325,7 +326,7 @@ fn should_propose_now(rollout: &Rollout, next_move: Move, finding: &Finding) -> 
     match next_move {
         Move::Stay => false,
         Move::Hold => {
-            !matches!(rollout.state, State::Held | State::Completed)
+            !matches!(rollout.state(), State::Held | State::Completed)
                 || rollout.finding.cause != finding.cause
         }
         _ => true,

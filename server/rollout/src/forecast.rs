@@ -2,7 +2,7 @@
 
 use trimtab_load::history::History;
 use trimtab_load::summary::Summary;
-use trimtab_registry::rollout::{Canary, IfNoData, Rollout};
+use trimtab_registry::rollout::{Canary, IfNoData, Phase, Rollout};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
@@ -50,11 +50,11 @@ impl Forecast {
         let Some(service) = registry.service(&canary.service) else {
             return Self::default();
         };
-        if !bake.is_live() || !bake.is_at_starting_share() {
+        if bake.phase != Phase::Baking {
             return Self::default();
         }
 
-        let step = Step::new(&bake.plan, bake.step.unwrap_or_default());
+        let step = Step::new(&bake.plan, bake.step().unwrap_or_default());
         let traffic = BakeTraffic {
             rate: request_rate(history, canary, now),
             share: step.fraction(),

@@ -10,15 +10,15 @@
 //!   the move, and when the canary has all traffic.
 
 use trimtab_load::causes::{LikelyCause, RecentChange};
-use trimtab_proto::internal::v1::RolloutCheckpoint;
-use trimtab_registry::rollout::{Cause, IfHeld, IfNoData, Rollout, State};
+use trimtab_proto::internal::v1::{Incidents, StepProgress};
+use trimtab_registry::rollout::{Cause, IfHeld, IfNoData, Phase, Rollout};
 
 use crate::assessment::Classification;
 use crate::health::Condition;
 use crate::reason::{Clause, Reason};
 use crate::sides::Sides;
 use crate::signals::SERVICE;
-use crate::step::{FAIR_COMPARISON, Phase, SETTLING, Step, TREND, WAIT_MAX, wait_limit};
+use crate::step::{FAIR_COMPARISON, SETTLING, Stage, Step, TREND, WAIT_MAX, wait_limit};
 
 /// Number of times a rollout can step back before it's held for an operator. A step back for a
 /// short outage counts as half, since it's cheaper and more often a coincidence.
@@ -60,8 +60,8 @@ pub(crate) struct Inputs<'a> {
     /// Whether polling callers have yet to pick up this step's weights.
     pub(crate) awaits_callers: bool,
     pub(crate) dependency: Option<&'a Dependency>,
-    /// Timers and counters, such as how long the step has been waiting.
-    pub(crate) checkpoint: &'a RolloutCheckpoint,
+    pub(crate) progress: &'a StepProgress,
+    pub(crate) incidents: &'a Incidents,
     /// Whether every service has a baseline.
     pub(crate) has_baseline: bool,
     /// Whether the controls have enough capacity for all traffic.
@@ -99,7 +99,7 @@ pub(crate) fn decide(inputs: &Inputs<'_>) -> ActionWithReason {
     // Escalate a wait to a hold when it times out, or if the rollout is already held.
     let rollout = inputs.rollout;
     if let Action::Wait(limit) = action
-        && (inputs.checkpoint.waited_intervals > limit || rollout.state == State::Held)
+        && (inputs.progress.waited_intervals > limit || rollout.is_held())
     {
         action = Action::Hold;
     }
@@ -137,8 +137,8 @@ fn control_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     }
 
     // After a return, give the control time to show that it can serve its smaller share.
-    let checkpoint = inputs.checkpoint;
-    if !checkpoint.is_stepping_back && checkpoint.elapsed_intervals < FAIR_COMPARISON {
+    let is_returning = matches!(inputs.rollout.phase, Phase::Returning(_));
+    if is_returning && inputs.progress.elapsed_intervals < FAIR_COMPARISON {
         return Some((WAIT_INDEFINITELY, control.and(Clause::WaitingAtStep)));
     }
 
@@ -148,14 +148,11 @@ fn control_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
 /// Completes a rollback after the control has been tested at the first step for a minute. If the
 /// control turns out to be worse, row 1 matches first and cancels the trial.
 fn rollback_is_on_trial(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
-    let checkpoint = inputs.checkpoint;
-    let is_on_trial =
-        inputs.is_stepped_back() && checkpoint.is_trial && inputs.rollout.step == Some(0);
-    if !is_on_trial {
+    if !matches!(inputs.rollout.phase, Phase::OnTrial(_)) {
         return None;
     }
 
-    let reason = step_back_reason(checkpoint, Cause::Analysis);
+    let reason = inputs.step_back_reason(Cause::Analysis);
     if inputs.has_minute_of_data {
         Some((Action::RollBack, reason))
     } else {
@@ -173,7 +170,7 @@ fn canary_is_worse_in_count(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         .iter()
         .find_map(|service| service.find(Classification::WorseCount))?;
 
-    if inputs.phase() == Some(Phase::FullTraffic) {
+    if inputs.stage() == Some(Stage::FullTraffic) {
         Some((Action::StepBack, reason))
     } else {
         Some((Action::RollBack, reason))
@@ -193,7 +190,7 @@ fn canary_is_worse_in_mean(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         Some(reason) => (reason, TREND),
         None => (inputs.find(Classification::WorseMean)?, WAIT_MAX),
     };
-    if inputs.checkpoint.worse_intervals > intervals_max {
+    if inputs.progress.worse_intervals > intervals_max {
         return Some((Action::RollBack, reason));
     }
 
@@ -230,9 +227,9 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
 
     // If the control looks healthy at the bake share, let the other signals reach a verdict. They'd
     // have too little canary traffic at the first step.
-    if inputs.checkpoint.is_stepping_back
-        && inputs.phase() == Some(Phase::Bake)
-        && inputs.checkpoint.elapsed_intervals < FAIR_COMPARISON
+    if inputs.rollout.phase.is_descending()
+        && inputs.stage() == Some(Stage::Bake)
+        && inputs.progress.elapsed_intervals < FAIR_COMPARISON
         && inputs.any_service(Findings::canary_looks_worse)
     {
         return Some((WAIT_INDEFINITELY, reason.and(Clause::AwaitingVerdict)));
@@ -242,7 +239,7 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let has_dependency_changed = inputs
         .dependency
         .is_some_and(|dependency| dependency.change.is_some());
-    if has_dependency_changed && inputs.checkpoint.dependency_intervals < WAIT_MAX {
+    if has_dependency_changed && inputs.incidents.dependency_intervals < WAIT_MAX {
         return Some((WAIT_INDEFINITELY, reason.and(Clause::WaitingForDependency)));
     }
 
@@ -251,25 +248,31 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
 
 /// Row 4, continued: hold a rollout that keeps stepping back.
 fn stepped_back_too_often(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
-    let checkpoint = inputs.checkpoint;
-    if !inputs.is_stepped_back() || !has_stepped_back_too_often(checkpoint) {
+    let Inputs {
+        rollout, incidents, ..
+    } = inputs;
+    if !inputs.is_stepped_back() || !has_stepped_back_too_often(rollout, incidents) {
         return None;
     }
 
-    let reason = step_back_reason(checkpoint, Cause::ServiceWorse);
+    let reason = inputs.step_back_reason(Cause::ServiceWorse);
     Some((
         Action::Hold,
-        reason.and(Clause::SteppedBackTooOften(checkpoint.steps_back)),
+        reason.and(Clause::SteppedBackTooOften(recent_steps_back(
+            rollout, incidents,
+        ))),
     ))
 }
 
-/// Returns the stored reason for the last step back, or for undoing it.
-pub(crate) fn step_back_reason(checkpoint: &RolloutCheckpoint, cause: Cause) -> Reason {
-    Reason::new(cause, Clause::Text(checkpoint.step_back_reason.clone()))
+/// Returns how often a rollout has stepped back since its last sustained healthy period.
+pub(crate) fn recent_steps_back(rollout: &Rollout, incidents: &Incidents) -> u32 {
+    rollout
+        .steps_back
+        .saturating_sub(incidents.forgiven_steps_back)
 }
 
-pub(crate) fn has_stepped_back_too_often(checkpoint: &RolloutCheckpoint) -> bool {
-    2 * checkpoint.steps_back >= 2 * STEPS_BACK_MAX + checkpoint.early_steps_back
+pub(crate) fn has_stepped_back_too_often(rollout: &Rollout, incidents: &Incidents) -> bool {
+    2 * recent_steps_back(rollout, incidents) >= 2 * STEPS_BACK_MAX + incidents.early_steps_back
 }
 
 /// Row 5: wait while the canary is suspected but not proven worse.
@@ -279,11 +282,10 @@ fn canary_is_suspected(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let rollout = inputs.rollout;
     let suspicion = inputs.find(Classification::Suspected)?;
 
-    let has_persisted =
-        inputs.checkpoint.suspected_intervals > SETTLING || rollout.state == State::Held;
+    let has_persisted = inputs.incidents.suspected_intervals > SETTLING || rollout.is_held();
     let can_step_back = rollout.step_back_target().is_some()
         && !rollout.has_all_traffic()
-        && !rollout.is_suspicion_overridden;
+        && !rollout.overruled.contains(&Cause::CanarySuspected);
     let action = if !has_persisted {
         WAIT_INDEFINITELY
     } else if can_step_back {
@@ -368,7 +370,7 @@ fn proceed(inputs: &Inputs<'_>) -> ActionWithReason {
             return (Action::Return, Reason::new(Cause::None, Clause::Recovered));
         }
 
-        let clause = Clause::AwaitingRecovery(inputs.checkpoint.step_back_reason.clone());
+        let clause = Clause::AwaitingRecovery(inputs.incidents.step_back_reason.clone());
         return (
             Action::Wait(WAIT_MAX),
             Reason::new(Cause::ServiceWorse, clause),
@@ -385,7 +387,6 @@ fn proceed(inputs: &Inputs<'_>) -> ActionWithReason {
 /// Replaces an unsafe or impossible action with a wait, a hold or a trial rollback.
 fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWithReason {
     let plan = &inputs.rollout.plan;
-    let checkpoint = inputs.checkpoint;
     let to_blocked_clause = match action {
         Action::Run | Action::Wait(_) | Action::Hold => {
             return (action, reason);
@@ -415,8 +416,8 @@ fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWi
     let needs_trial = action == Action::RollBack
         && !inputs.is_control_trusted()
         && reason.cause != Cause::CanaryGone
-        && inputs.rollout.step > Some(0)
-        && inputs.rollout.state != State::Paused;
+        && inputs.rollout.step() > Some(0)
+        && !inputs.rollout.is_paused();
 
     let reject =
         |substitute, reason: Reason, clauses| (substitute, reason.and(to_blocked_clause(clauses)));
@@ -427,8 +428,9 @@ fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWi
         }
         return reject(action_if_unsafe, reason, control.clauses);
     }
-    let has_failed_trial = needs_trial && checkpoint.is_trial;
-    if checkpoint.is_rollback_unsafe && (action == Action::StepBack || has_failed_trial) {
+    if let Some(failure) = &inputs.incidents.control_failure
+        && (action == Action::StepBack || (needs_trial && failure.is_trial))
+    {
         return reject(action_if_unsafe, reason, vec![Clause::ControlWasWorse]);
     }
     if plan.report_only {
@@ -492,12 +494,17 @@ impl Inputs<'_> {
             .find_map(|service| service.worse_control.clone())
     }
 
-    fn phase(&self) -> Option<Phase> {
-        self.step.map(|step| step.phase)
+    /// Returns the stored reason for the last step back, or for undoing it.
+    fn step_back_reason(&self, cause: Cause) -> Reason {
+        Reason::new(cause, Clause::Text(self.incidents.step_back_reason.clone()))
+    }
+
+    fn stage(&self) -> Option<Stage> {
+        self.step.map(|step| step.stage)
     }
 
     fn is_stepped_back(&self) -> bool {
-        self.rollout.stepped_back_from.is_some()
+        self.rollout.phase.detour().is_some()
     }
 
     fn has_degraded_canary(&self) -> bool {
@@ -513,9 +520,9 @@ impl Inputs<'_> {
     /// At low traffic, the service can pass for lack of evidence, so a canary must be within the
     /// thresholds whether or not an excess would be significant.
     fn has_recovered(&self) -> bool {
-        let ignores_baseline = self.rollout.is_service_hold_overridden
+        let ignores_baseline = self.rollout.overruled.contains(&Cause::ServiceWorse)
             || self.rollout.plan.ignore.iter().any(|name| name == SERVICE);
-        self.checkpoint.healthy_intervals >= SETTLING
+        self.incidents.healthy_intervals >= SETTLING
             && (ignores_baseline || !self.has_degraded_canary())
     }
 
@@ -524,7 +531,7 @@ impl Inputs<'_> {
     /// They can't if they've lost capacity, struggled in a step back, or been idle.
     fn is_control_trusted(&self) -> bool {
         self.has_control_capacity
-            && !self.checkpoint.is_rollback_unsafe
+            && self.incidents.control_failure.is_none()
             && !self.rollout.has_shipped
     }
 
@@ -532,7 +539,7 @@ impl Inputs<'_> {
     fn prefers_rollback_to_hold(&self) -> bool {
         let rollout = self.rollout;
         rollout.plan.if_held == IfHeld::RollBack
-            && rollout.state != State::Paused
+            && !rollout.is_paused()
             && self.is_control_trusted()
     }
 

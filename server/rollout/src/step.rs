@@ -49,7 +49,7 @@ pub struct Step {
     pub share: u32,
     /// Minimum number of intervals to analyze.
     pub intervals: u32,
-    pub(crate) phase: Phase,
+    pub(crate) stage: Stage,
     /// Whether this is a bake above 50%. The releases' loads are too uneven for a close comparison,
     /// so the verdict depends on the baseline.
     pub(crate) relies_on_baseline: bool,
@@ -57,7 +57,7 @@ pub struct Step {
 
 /// A step's position relative to the bake.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(crate) enum Phase {
+pub(crate) enum Stage {
     BeforeBake,
     /// Both releases have about the same load per instance.
     Bake,
@@ -72,11 +72,11 @@ impl Step {
     pub fn new(plan: &Plan, index: u32) -> Self {
         let share = plan.share(index);
         let bake = plan.bake_step();
-        let (phase, seconds) = match index.cmp(&bake) {
-            Ordering::Less => (Phase::BeforeBake, plan.step_seconds),
-            Ordering::Equal => (Phase::Bake, plan.bake_seconds),
-            Ordering::Greater if share < WHOLE => (Phase::AfterBake, 2 * plan.step_seconds),
-            Ordering::Greater => (Phase::FullTraffic, 2 * plan.step_seconds),
+        let (stage, seconds) = match index.cmp(&bake) {
+            Ordering::Less => (Stage::BeforeBake, plan.step_seconds),
+            Ordering::Equal => (Stage::Bake, plan.bake_seconds),
+            Ordering::Greater if share < WHOLE => (Stage::AfterBake, 2 * plan.step_seconds),
+            Ordering::Greater => (Stage::FullTraffic, 2 * plan.step_seconds),
         };
 
         // A standalone bake runs at its plan's last step, for the requested duration. It only
@@ -94,8 +94,8 @@ impl Step {
             index,
             share,
             intervals: intervals_for(plan, seconds),
-            phase,
-            relies_on_baseline: is_starting_share && phase > Phase::Bake,
+            stage,
+            relies_on_baseline: is_starting_share && stage > Stage::Bake,
         }
     }
 

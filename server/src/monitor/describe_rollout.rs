@@ -6,7 +6,7 @@ use trimtab_proto::internal::v1::{RolloutCheckpoint, ServiceCheckpoint};
 use trimtab_proto::v1::{self, CanaryAnalysis, RolloutTarget};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::name::{GroupName, ServiceName};
-use trimtab_registry::rollout::{Canary, Cause, Rollout, State};
+use trimtab_registry::rollout::{Canary, Cause, Phase, Rollout, State};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 use trimtab_rollout::{
@@ -29,16 +29,15 @@ pub(crate) fn describe(
 ) -> v1::Rollout {
     let checkpoint = display_checkpoint(rollout, current);
 
-    let analysis = |service: &ServiceCheckpoint| match rollout.state {
+    let analysis = |service: &ServiceCheckpoint| match rollout.state() {
         State::Completed => service.bake.clone().map(|bake| CanaryAnalysis {
             // Operators check this before rolling back, so it must not date from the bake.
             control_problem: current_control_problem(&checkpoint, service),
             ..bake
         }),
-        _ => service
-            .analysis
-            .clone()
-            .filter(|analysis| checkpoint.elapsed_intervals > 0 && !analysis.signals.is_empty()),
+        _ => service.analysis.clone().filter(|analysis| {
+            checkpoint.progress().elapsed_intervals > 0 && !analysis.signals.is_empty()
+        }),
     };
     let canaries = rollout
         .canaries
@@ -59,29 +58,32 @@ pub(crate) fn describe(
 
     let time = |intervals: u32| interval(plan).saturating_mul(intervals);
     let step_time = |step| convert::duration(time(Step::new(plan, step).intervals));
-    let teardown_in = time_until_teardown(rollout, time(checkpoint.elapsed_intervals));
+    let teardown_in = time_until_teardown(rollout, time(checkpoint.progress().elapsed_intervals));
 
     let (cause, message) = explain_state(rollout, &checkpoint);
     v1::Rollout {
         id: rollout.id.0,
-        state: convert::rollout_state(rollout.state).into(),
+        state: convert::rollout_state(rollout.state()).into(),
         cause: cause.into(),
         message,
         targets: targets.collect(),
         plan: Some(convert::rollout_plan(plan)),
-        step: rollout.step,
-        step_elapsed: Some(convert::duration(time(checkpoint.intervals))),
-        step_time: rollout.step.map(step_time),
+        step: rollout.step(),
+        step_elapsed: Some(convert::duration(time(
+            checkpoint.progress().counted_intervals,
+        ))),
+        step_time: rollout.step().map(step_time),
         started_at: Some(convert::timestamp(rollout.started_at)),
         changed_at: Some(convert::timestamp(rollout.changed_at)),
         actor: rollout.author.actor.to_string(),
         identity: rollout.author.identity.to_string(),
         reason: rollout.reason.to_string(),
         step_started_at: rollout
-            .step
+            .step()
             .map(|_| convert::timestamp(rollout.step_started_at)),
-        can_step_back: rollout.can_step_back && trimtab_rollout::monitors_service(&checkpoint),
-        stepped_back_from_basis_points: rollout.stepped_back_from.map(|step| plan.share(step)),
+        can_step_back: rollout.phase == Phase::Monitoring
+            && trimtab_rollout::monitors_service(&checkpoint),
+        stepped_back_from_basis_points: rollout.stepped_back_from().map(|step| plan.share(step)),
         route_revision: rollout.route_revision.0,
         teardown_in: teardown_in.map(convert::duration),
         warnings,
@@ -89,8 +91,8 @@ pub(crate) fn describe(
 }
 
 fn current_control_problem(checkpoint: &RolloutCheckpoint, service: &ServiceCheckpoint) -> String {
-    if checkpoint.is_rollback_unsafe {
-        return checkpoint.step_back_reason.clone();
+    if let Some(failure) = checkpoint.control_failure() {
+        return failure.message.clone();
     }
     let analysis = service.analysis.as_ref();
     analysis.map_or_else(String::new, |analysis| analysis.control_problem.clone())
@@ -116,11 +118,9 @@ fn display_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> 
     // operator ended the rollout without completing it. An operator's action doesn't store a new
     // checkpoint, so the last one could be a minute old.
     let is_ended_by_operator = !rollout.is_live() && rollout.finding.cause == Cause::Operator;
-    let is_other_step = !is_for_current_step(&checkpoint, rollout);
-    if is_other_step || (is_ended_by_operator && rollout.state != State::Completed) {
-        checkpoint.intervals = 0;
-        checkpoint.elapsed_intervals = 0;
-        checkpoint.waits_for = None;
+    let is_other_step = !is_for_current_step(checkpoint.progress(), rollout);
+    if is_other_step || (is_ended_by_operator && rollout.state() != State::Completed) {
+        checkpoint.progress = None;
     }
     checkpoint
 }
@@ -132,17 +132,17 @@ fn display_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> 
 fn explain_state(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::RolloutCause, String) {
     let cause = cause_to_wire(rollout.finding.cause);
     let message = &rollout.finding.message;
-    let Some(waits_for) = &checkpoint.waits_for else {
+    let Some(waits_for) = &checkpoint.progress().waits_for else {
         // Once the current step has data, stop showing the message that explains why the rollout
         // stepped back.
-        if rollout.state == State::Progressing && checkpoint.elapsed_intervals > 0 {
+        if rollout.state() == State::Progressing && checkpoint.progress().elapsed_intervals > 0 {
             return (v1::RolloutCause::None, String::new());
         }
         return (cause, message.clone());
     };
 
     let latest_message = &waits_for.message;
-    match rollout.state {
+    match rollout.state() {
         State::Starting | State::Progressing | State::Held => {
             (waits_for.cause(), latest_message.clone())
         }
@@ -151,7 +151,8 @@ fn explain_state(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Roll
             format!("{message}. If resumed, it would still wait: {latest_message}"),
         ),
         State::Completed
-            if rollout.can_step_back && waits_for.cause() != v1::RolloutCause::None =>
+            if rollout.phase == Phase::Monitoring
+                && waits_for.cause() != v1::RolloutCause::None =>
         {
             // The bake's verdict would only bury the current problem.
             (waits_for.cause(), latest_message.clone())

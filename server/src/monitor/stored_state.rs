@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trimtab_proto::v1::{Alarm, Deploy, DrainedInstance, Rollout};
+use trimtab_proto::v1::{Alarm, Deploy, DrainedInstance, Rollout, RolloutCause};
 use trimtab_registry::address_index::{AddressConflict, UnprovenClaim};
 use trimtab_registry::history::{ChangeKind, Provenance};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rejection::TooFewReady;
+use trimtab_registry::rollout::Phase;
 use trimtab_registry::route::Route;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
@@ -114,13 +115,16 @@ impl StoredState {
             deploy: describe_deploy::describe(
                 service,
                 &rollback_candidates,
-                newest.is_some_and(|rollout| rollout.can_step_back),
+                newest.is_some_and(|rollout| rollout.phase == Phase::Monitoring),
             ),
             rollback_candidates,
             is_rollback_unsafe: newest.is_some_and(|rollout| {
                 let checkpoint = stored_checkpoint(rollout);
                 rollout.has_all_traffic()
-                    && (checkpoint.is_rollback_unsafe || checkpoint.has_warned)
+                    && (checkpoint.control_failure().is_some()
+                        || checkpoint
+                            .sent_warnings()
+                            .any(|cause| cause == RolloutCause::ControlWorse))
             }),
             has_sources: registry.has_owning_source(name),
             updated_groups: updates

@@ -492,8 +492,8 @@ pub(super) fn log_commit(outcome: &Outcome) {
             debug!(
                 rollout = rollout.id.0,
                 revision = rollout.revision.0,
-                state = ?rollout.state,
-                step = rollout.step,
+                phase = ?rollout.phase,
+                halt = ?rollout.halt,
                 joined,
                 "rollout committed"
             );

@@ -78,10 +78,7 @@ fn restarts(canary: &Canary) -> usize {
 
 /// Returns the 1-based step number: 0 before the first step, and one past the last on completion.
 fn progress(rollout: &Rollout) -> usize {
-    match rollout.state {
-        State::Completed => rollout.plan.steps.len() + 1,
-        _ => rollout.step.map_or(0, |step| step as usize + 1),
-    }
+    rollout.step().map_or(0, |step| step as usize + 1)
 }
 
 impl RolloutLedger {
@@ -153,7 +150,7 @@ impl RolloutLedger {
                         || is_rollback_blocked(registry, rollout, &checkpoint.unwrap_or_default())
                 }
             };
-            rollout.state == State::Held && may_stay
+            rollout.state() == State::Held && may_stay
         };
         let mut open = registry.rollouts().open();
         let open = open.find(|rollout| rollout.is_live() && !is_settled(rollout))?;
@@ -226,7 +223,7 @@ impl RolloutLedger {
                 )
             }
             Move::Advance => {
-                ensure(old.state != State::Paused, "a paused rollout advanced")?;
+                ensure(old.state() != State::Paused, "a paused rollout advanced")?;
                 let is_long_enough = elapsed >= 1_000 * planned_seconds(old);
                 ensure(is_long_enough, "a step was shorter than planned")?;
                 let must_pause =
@@ -259,10 +256,11 @@ impl RolloutLedger {
         let checkpoint = RolloutCheckpoint::decode(request.checkpoint.clone());
         let checkpoint = checkpoint.map_err(|error| error.to_string())?;
         ensure(
-            checkpoint.step == old.position(),
+            checkpoint.progress().step == old.step(),
             "a move refers to the wrong step",
         )?;
-        let analyzed_time = u64::from(checkpoint.intervals * old.plan.step_seconds) * 1_000;
+        let analyzed_time =
+            u64::from(checkpoint.progress().counted_intervals * old.plan.step_seconds) * 1_000;
         ensure(analyzed_time <= elapsed, "time was double-counted")?;
         let before = &self.steps[&old.id].requests_before;
         for (canary, service) in old.canaries.iter().zip(&checkpoint.services) {
@@ -272,7 +270,7 @@ impl RolloutLedger {
             };
             let analysis = service.analysis.clone().unwrap_or_default();
             let evaluated = [analysis.canary_requests, analysis.control_requests];
-            if request.to == Move::Advance && old.step.is_some() {
+            if request.to == Move::Advance && old.step().is_some() {
                 ensure(evaluated != [0, 0], "a step passed without data")?;
                 let has_seen_failures = evaluated[0] > made(&canary.group, |made| made.healthy);
                 let is_bad = has_seen_failures && self.has_healthy_controls(canary);
@@ -308,7 +306,7 @@ impl RolloutLedger {
             }
             Command::UpdateRollout(asked) if asked.action == Action::Abort => {
                 let state = now.rollouts().for_service(&asked.service).next();
-                let state = state.map(|rollout| rollout.state);
+                let state = state.map(|rollout| rollout.state());
                 ensure(state == Some(State::RolledBack), "an abort had no effect")?;
             }
             Command::Rollback(asked) => {
@@ -401,22 +399,22 @@ impl RolloutLedger {
             self.steps.insert(new.id, step);
         }
         if let Some(step) = self.steps.get_mut(&new.id) {
-            step.was_paused |= new.state == State::Paused;
+            step.was_paused |= new.state() == State::Paused;
         }
         self.counts.rollouts += u64::from(old.is_none());
-        if old.is_some_and(|old| old.state == new.state) {
+        if old.is_some_and(|old| old.state() == new.state()) {
             return Ok(());
         }
         for canary in &new.canaries {
             let has_all = now.canary_weight(canary) == WHOLE;
             ensure(
-                has_all || new.state != State::Completed,
+                has_all || new.state() != State::Completed,
                 "a rollout completed below 100% of traffic",
             )?;
             // A single entry can replace a rollout with a new one for the same canary.
             let live = now.live_canary(&canary.service);
             let is_continued = live.is_some_and(|live| live.group == canary.group);
-            if new.state == State::RolledBack && !is_continued {
+            if new.state() == State::RolledBack && !is_continued {
                 self.record_rollback(before, canary);
             }
         }
@@ -425,7 +423,7 @@ impl RolloutLedger {
 
     fn check_weights(&self, now: &Registry) -> Result<(), String> {
         for rollout in now.rollouts().open() {
-            let Some(step) = rollout.position() else {
+            let Some(step) = rollout.step() else {
                 continue;
             };
             let share = rollout.plan.share(step);
@@ -470,8 +468,8 @@ fn check_guarantees(
             "traffic shifted to a worse canary",
         ),
         Move::Hold if !is_control_worse && !old.has_all_traffic() => {
-            let can_step_back =
-                registry.check_step_back(old).is_ok() && !old.is_suspicion_overridden;
+            let can_step_back = registry.check_step_back(old).is_ok()
+                && !old.overruled.contains(&Cause::CanarySuspected);
             let is_suspected = request.finding.cause == Cause::CanarySuspected;
             ensure(
                 !(is_suspected && can_step_back),
@@ -492,24 +490,28 @@ fn is_rollback_blocked(
     checkpoint: &RolloutCheckpoint,
 ) -> bool {
     // Past the bake step, load may be the cause, so the rollout steps back before rolling back.
-    let is_above_bake = rollout.step > Some(rollout.plan.bake_step());
+    let is_above_bake = rollout.step() > Some(rollout.plan.bake_step());
     // If the control has scaled down, the rollout steps back first to test its capacity.
     let has_shrunk_control = rollout.canaries.iter().any(|canary| {
         let service = registry.service(&canary.service);
         service.is_none_or(|service| service.check_control(canary).is_err())
     });
-    let needs_step_back = is_above_bake || has_shrunk_control || checkpoint.is_trial;
+    let needs_step_back = is_above_bake
+        || has_shrunk_control
+        || checkpoint
+            .control_failure()
+            .is_some_and(|failure| failure.is_trial);
 
     registry.check_roll_back(rollout).is_err()
         || (is_above_bake && registry.check_step_back(rollout).is_err())
-        || (needs_step_back && checkpoint.is_rollback_unsafe)
+        || (needs_step_back && checkpoint.control_failure().is_some())
 }
 
 /// Returns the current step's minimum duration, as documented on `RolloutPlan`.
 fn planned_seconds(rollout: &Rollout) -> u64 {
     let plan = &rollout.plan;
     let bake = plan.steps.iter().rposition(|share| *share <= WHOLE / 2);
-    let seconds = match rollout.step.map(|step| Some(step as usize).cmp(&bake)) {
+    let seconds = match rollout.step().map(|step| Some(step as usize).cmp(&bake)) {
         None => 0,
         Some(Ordering::Less) => plan.step_seconds,
         Some(Ordering::Equal) => plan.bake_seconds,

@@ -41,7 +41,7 @@ impl World {
         let service = SERVICES[self.rng.index(SERVICES.len())];
         let (service, group) = release(service, GROUPS[self.rng.index(GROUPS.len())]);
         let live = self.ledger.registry().rollouts().live(&service);
-        let state = live.map(|rollout| rollout.state);
+        let state = live.map(|rollout| rollout.state());
         let newest = self
             .ledger
             .registry()

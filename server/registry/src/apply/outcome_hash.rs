@@ -25,7 +25,7 @@ impl Registry {
         if let Outcome::Rollout { rollout, .. } = outcome {
             hash.mix("rollout", rollout.revision.0);
             hash.mix("live", rollout.is_live().into());
-            hash.mix("step", rollout.position().map_or(u64::MAX, u64::from));
+            hash.mix("step", rollout.step().map_or(u64::MAX, u64::from));
         }
 
         // Updating an instance in place emits no per-instance event, so the loop below would miss

@@ -9,6 +9,7 @@ mod bake;
 mod canary_in_view;
 mod notifications;
 mod other_changes;
+mod phases;
 mod restarts;
 mod start;
 mod transition;
@@ -29,7 +30,7 @@ use crate::model::outcome::{Outcome, Output, RouteUpdate};
 use crate::model::policy::FallbackPolicy;
 use crate::model::rejection::{Rejection, RolloutRejection};
 use crate::model::revision::Position;
-use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
+use crate::model::rollout::{Canary, Cause, Finding, Halt, Phase, Rollout, State, Verdict};
 use crate::model::route::{BasisPoints, WHOLE};
 use crate::model::state::Registry;
 
@@ -40,7 +41,7 @@ impl Registry {
     ///
     /// Returns the reason the move would be rejected, which is usually insufficient capacity.
     pub fn check_next_step(&self, rollout: &Rollout) -> Result<(), Finding> {
-        if rollout.is_at_starting_share() {
+        if rollout.phase == Phase::Baking {
             return Ok(());
         }
         self.check_step(rollout, rollout.next_step())
@@ -133,12 +134,13 @@ impl Registry {
         })
     }
 
-    /// Sets the canaries' weights for `step`. Moving past the last step completes the rollout.
+    /// Sets the canaries' weights for `step`, and enters `phase`, which must be at that step.
     fn go_to_step(
         &mut self,
         at: Position,
         rollout: &mut Rollout,
         step: u32,
+        phase: Phase,
         change: &Change,
     ) -> Result<Output<RouteUpdate>, Rejection> {
         let share = rollout.plan.share(step);
@@ -150,30 +152,19 @@ impl Registry {
 
         // Record the controls' capacity before the first step reduces their traffic. Later steps
         // use this value as their baseline.
-        if rollout.step.is_none() {
+        if rollout.phase == Phase::Starting {
             for canary in &mut rollout.canaries {
                 canary.control_capacity = self.control_capacity(canary);
             }
         }
 
         let output = self.commit_plans(at, rollout, plans, change);
-
-        rollout.resumed_from = Cause::None;
-        rollout.stepped_back_from = match rollout.position() {
-            // Remember which step the rollout should return to. If it steps back several times in a
-            // row, keep the step where it started.
-            Some(from) if from > step => rollout.stepped_back_from.or(Some(from)),
-            _ => None,
-        };
-
-        if step as usize >= rollout.plan.steps.len() {
+        rollout.enter(phase, Finding::default(), change);
+        if rollout.is_live() {
+            rollout.step_started_at = change.at;
+        } else {
             rollout.has_shipped = true;
             rollout.awaits_teardown = rollout.plan.teardown_after_seconds.is_some();
-            rollout.enter(State::Completed, Finding::default(), change);
-        } else {
-            rollout.enter(State::Progressing, Finding::default(), change);
-            rollout.step = Some(step);
-            rollout.step_started_at = change.at;
         }
         Ok(output)
     }
@@ -193,26 +184,41 @@ impl Registry {
             .collect::<Result<_, _>>()?;
 
         let output = self.commit_plans(at, rollout, plans, change);
-        rollout.enter(State::RolledBack, finding, change);
+        rollout.end(Verdict::RolledBack, finding, change);
         Ok(output)
     }
 
-    /// Changes the rollout's state without touching the weights, and records it in the history.
-    fn set_state(
+    /// Pauses, holds or releases a live rollout, and records any change in the history.
+    fn set_halt(
         &mut self,
         at: Position,
         rollout: &mut Rollout,
-        state: State,
+        halt: Option<Halt>,
         finding: Finding,
         change: &Change,
     ) -> Output<RouteUpdate> {
         let mut output = self.unchanged_output(at);
-        if state == rollout.state {
-            rollout.finding = finding;
-        } else {
-            rollout.enter(state, finding, change);
+        rollout.finding = finding;
+        if halt != rollout.halt {
+            rollout.halt = halt;
+            rollout.changed_at = change.at;
             output.events = self.record_state(at, rollout, change);
         }
+        output
+    }
+
+    /// Ends a bake without touching the weights, and records that in the history.
+    fn end_bake(
+        &mut self,
+        at: Position,
+        bake: &mut Rollout,
+        verdict: Verdict,
+        finding: Finding,
+        change: &Change,
+    ) -> Output<RouteUpdate> {
+        let mut output = self.unchanged_output(at);
+        bake.end(verdict, finding, change);
+        output.events = self.record_state(at, bake, change);
         output
     }
 
@@ -272,7 +278,7 @@ impl Registry {
         };
 
         deploy.is_replaceable &= rollout.canaries.len() == 1;
-        deploy.analysis = match (rollout.state, rollout.finding.cause) {
+        deploy.analysis = match (rollout.state(), rollout.finding.cause) {
             _ if rollout.is_live() => Analysis::Live,
             (State::RolledBack | State::TakenOver, _) => Analysis::Stopped,
             (_, Cause::Operator | Cause::NoData) => Analysis::Skipped,
@@ -411,27 +417,6 @@ impl Registry {
     pub fn canary_weight(&self, canary: &Canary) -> u32 {
         let service = self.service(&canary.service);
         service.map_or(0, |service| service.weight(&canary.group))
-    }
-}
-
-impl Rollout {
-    /// Transitions to `state`, clearing fields that only applied to the previous state.
-    fn enter(&mut self, state: State, finding: Finding, change: &Change) {
-        if self.state == State::Completed {
-            // Preserve the rollout's position. While it's `Completed`, `position()` ignores `step`
-            // and returns one past the last step, but in any other state it returns `step`.
-            self.step = Some(self.plan.steps.len() as u32);
-        }
-
-        self.state = state;
-        self.finding = finding;
-        self.changed_at = change.at;
-
-        self.can_step_back = false;
-        if !self.is_live() && state != State::RolledBack {
-            self.stepped_back_from = None;
-        }
-        self.awaits_teardown &= state == State::Completed;
     }
 }
 

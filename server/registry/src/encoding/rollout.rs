@@ -2,13 +2,15 @@
 
 use prost::bytes::Bytes;
 
-use super::{DecodeError, Field, Message, Wire, enumeration, message, required_message, unknown};
+use super::{
+    DecodeError, Field, Message, Wire, enumeration, message, oneof, required_message, unknown,
+};
 use crate::model::command::{
     Change, ConfirmNotification, MoveRollout, NewCanary, StartRollout, UpdateRollout,
 };
 use crate::model::rollout::{
-    Action, Canary, Cause, Exit, Finding, IfHeld, IfNoData, Move, Notification, NotificationKind,
-    Plan, Restart, Rollout, State,
+    Action, Canary, Cause, Climb, Detour, Ending, Exit, Finding, Halt, IfHeld, IfNoData, Move,
+    Notification, NotificationKind, Phase, Plan, Restart, Rollout, Verdict,
 };
 use crate::model::text::Author;
 
@@ -75,20 +77,58 @@ message!(Rollout {
     6 reason: String = [string],
     7 started_at: u64 = [uint64],
     8 changed_at: u64 = [uint64],
-    9 state: u32 = [uint32],
-    10 finding: Option<Wire<Finding>> = [message, optional],
-    11 step: Option<u32> = [uint32, optional],
-    12 resumed_from: u32 = [uint32],
-    13 route_revision: u64 = [uint64],
-    14 awaits_teardown: bool = [bool],
-    15 checkpoint: Bytes = [bytes = "bytes"],
-    16 can_step_back: bool = [bool],
+    9 phase: Option<Wire<Phase>> = [message, optional],
+    10 halt: Option<u32> = [uint32, optional],
+    11 finding: Option<Wire<Finding>> = [message, optional],
+    12 route_revision: u64 = [uint64],
+    13 awaits_teardown: bool = [bool],
+    14 has_shipped: bool = [bool],
+    15 steps_back: u32 = [uint32],
+    16 overruled: Vec<u32> = [uint32, repeated],
     17 step_started_at: u64 = [uint64],
-    19 notifications: Vec<Wire<Notification>> = [message, repeated],
-    20 stepped_back_from: Option<u32> = [uint32, optional],
-    21 has_shipped: bool = [bool],
-    22 is_service_hold_overridden: bool = [bool],
-    23 is_suspicion_overridden: bool = [bool],
+    18 notifications: Vec<Wire<Notification>> = [message, repeated],
+    19 checkpoint: Bytes = [bytes = "bytes"],
+});
+
+oneof!(Phase {
+    1 Climbing: Wire<Climb> = [message],
+    2 SteppedBack: Wire<Detour> = [message],
+    3 OnTrial: Wire<Detour> = [message],
+    4 Returning: Wire<Detour> = [message],
+    5 Ended: Wire<Ending> = [message],
+    ;
+    6 Starting,
+    7 Baking,
+    8 Monitoring,
+});
+
+message!(Climb {
+    1 step: u32 = [uint32],
+    2 resumed_from: u32 = [uint32],
+});
+
+message!(Detour {
+    1 step: u32 = [uint32],
+    2 origin: u32 = [uint32],
+});
+
+message!(Ending {
+    1 verdict: u32 = [uint32],
+    2 step: Option<u32> = [uint32, optional],
+    3 origin: Option<u32> = [uint32, optional],
+});
+
+enumeration!(Verdict {
+    0 Completed,
+    1 RolledBack,
+    2 TakenOver,
+    3 Passed,
+    4 NotAnalyzed,
+});
+
+enumeration!(Halt {
+    0 Paused,
+    1 Held,
 });
 
 message!(Notification {
@@ -163,18 +203,6 @@ enumeration!(IfHeld {
 enumeration!(IfNoData {
     0 Hold,
     1 Continue,
-});
-
-enumeration!(State {
-    0 Starting,
-    1 Progressing,
-    2 Paused,
-    3 Held,
-    4 Completed,
-    5 RolledBack,
-    6 TakenOver,
-    7 Passed,
-    8 NotAnalyzed,
 });
 
 message!(Finding {

@@ -89,8 +89,8 @@ impl Registry {
 
             // Skip the checks on the controls when the canary is regaining traffic after a step
             // back, because that only reduces their load.
-            let is_return = rollout.has_shipped || Some(step) <= rollout.stepped_back_from;
-            if !is_return && Some(step) > rollout.step {
+            let is_return = rollout.has_shipped || Some(step) <= rollout.stepped_back_from();
+            if !is_return && Some(step) > rollout.step() {
                 service.check_control_running(canary)?;
             }
             // A rollout's bake step requires similar per-instance load on the canary and the

@@ -5,6 +5,7 @@
 //! it can step back, advance again or roll back like any other rollout.
 
 mod notification;
+mod phase;
 mod plan;
 mod restart;
 
@@ -19,6 +20,7 @@ use crate::model::text::{Author, Reason};
 use crate::model::timestamp::Timestamp;
 
 pub use notification::{Notification, NotificationKind};
+pub use phase::{Climb, Detour, Ending, Halt, Phase, State, Verdict};
 pub use plan::{IfHeld, IfNoData, Plan};
 pub use restart::{Exit, Restart};
 
@@ -44,34 +46,24 @@ pub struct Rollout {
     pub reason: Reason,
     /// When the rollout started.
     pub started_at: Timestamp,
-    /// When `state` or `step` last changed.
+    /// When the state or step last changed.
     pub changed_at: Timestamp,
-    /// The current state.
-    pub state: State,
+    /// What the rollout is doing.
+    pub phase: Phase,
+    /// Why a live rollout has stopped advancing, if it has. Any move to another step clears this.
+    pub halt: Option<Halt>,
     /// Why the rollout is in its current state.
     pub finding: Finding,
-    /// Index of the current step in the plan, or `None` before the first step. Equals the number of
-    /// steps if the rollout completed and was later undone.
-    pub step: Option<u32>,
-    /// The planned pause that the rollout last resumed from during this step.
-    pub resumed_from: Cause,
     /// The revision at which the rollout last changed the weights, or 0 if it never has.
     pub route_revision: Revision,
     /// Whether the rollout has completed and is waiting to tear down its controls.
     pub awaits_teardown: bool,
-    /// Whether the rollout has completed but will still step back if a service degrades.
-    pub can_step_back: bool,
-    /// The position that the rollout first stepped back from. Cleared when the rollout has returned
-    /// there or is promoted, but kept after a rollback.
-    pub stepped_back_from: Option<u32>,
     /// Whether the canaries have ever received 100% of traffic.
     pub has_shipped: bool,
-    /// Whether an operator promoted the rollout despite a [`Cause::ServiceWorse`] finding. If so,
-    /// that cause no longer triggers a step back.
-    pub is_service_hold_overridden: bool,
-    /// Whether an operator promoted the rollout despite a [`Cause::CanarySuspected`] finding. If
-    /// so, that cause no longer triggers a step back.
-    pub is_suspicion_overridden: bool,
+    /// How often the rollout has stepped back. Several moves down in a row count once.
+    pub steps_back: u32,
+    /// The causes that an operator has promoted the rollout past. They no longer make it step back.
+    pub overruled: Vec<Cause>,
     /// When the current step started.
     pub step_started_at: Timestamp,
     /// Undelivered webhook notifications, oldest first.
@@ -97,29 +89,6 @@ pub struct Canary {
     pub baseline_until: Timestamp,
     /// Recent restarts of canary and control instances, oldest first.
     pub restarts: Vec<Restart>,
-}
-
-/// A rollout's state. The first four are *live*; the rest mean that the rollout has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
-    /// Waiting for enough ready instances to take the first step.
-    Starting,
-    /// Advancing automatically as each step passes.
-    Progressing,
-    /// Waiting to be resumed. A failing canary is still rolled back.
-    Paused,
-    /// The current step didn't pass in time. A failing canary is still rolled back.
-    Held,
-    /// The canaries reached 100% of traffic.
-    Completed,
-    /// All traffic was shifted away from the canaries.
-    RolledBack,
-    /// Another command changed the weights or replaced the rollout.
-    TakenOver,
-    /// A bake passed at its starting share.
-    Passed,
-    /// There was no previous release to compare with, or a bake had no traffic to analyze.
-    NotAnalyzed,
 }
 
 /// Why a rollout is in its current state, or what its step is waiting for.
@@ -209,12 +178,29 @@ pub enum Move {
 }
 
 impl Rollout {
+    /// Returns the state that the API reports.
+    pub fn state(&self) -> State {
+        State::new(self.phase, self.halt)
+    }
+
     /// Returns whether the rollout is still in progress.
     pub fn is_live(&self) -> bool {
-        matches!(
-            self.state,
-            State::Starting | State::Progressing | State::Paused | State::Held
-        )
+        !matches!(self.phase, Phase::Monitoring | Phase::Ended(_))
+    }
+
+    /// Returns whether the rollout is waiting to be resumed.
+    pub fn is_paused(&self) -> bool {
+        self.halt == Some(Halt::Paused)
+    }
+
+    /// Returns whether the rollout is waiting for an operator, or for a problem to clear.
+    pub fn is_held(&self) -> bool {
+        self.halt == Some(Halt::Held)
+    }
+
+    /// Returns whether the rollout is paused until its deploy job has run a check.
+    pub fn awaits_check(&self) -> bool {
+        self.is_paused() && self.finding.cause == Cause::Check
     }
 
     /// Returns whether this is a bake. See [`Plan::is_bake`].
@@ -227,18 +213,33 @@ impl Rollout {
         self.is_under_analysis() || self.awaits_teardown
     }
 
-    /// Returns whether the rollout is live, or has completed but can still step back.
+    /// Returns whether the rollout is live or monitoring.
     pub fn is_under_analysis(&self) -> bool {
-        self.is_live() || self.can_step_back
+        !matches!(self.phase, Phase::Ended(_))
     }
 
-    /// Returns the current step index, or `None` before the first step.
+    /// Returns the current step's index, or `None` before the first step.
     ///
-    /// A completed rollout is positioned one past its last step.
-    pub fn position(&self) -> Option<u32> {
-        match self.state {
-            State::Completed => Some(self.plan.steps.len() as u32),
-            _ => self.step,
+    /// A completed rollout is one past its last step.
+    pub fn step(&self) -> Option<u32> {
+        match self.phase {
+            Phase::Starting => None,
+            Phase::Climbing(climb) => Some(climb.step),
+            Phase::Baking => Some(self.plan.end().saturating_sub(1)),
+            Phase::SteppedBack(detour) | Phase::OnTrial(detour) | Phase::Returning(detour) => {
+                Some(detour.step)
+            }
+            Phase::Monitoring => Some(self.plan.end()),
+            Phase::Ended(ending) => ending.step,
+        }
+    }
+
+    /// Returns the step that the rollout has to return to or, once it's rolled back, the one that
+    /// it had stepped back from.
+    pub fn stepped_back_from(&self) -> Option<u32> {
+        match self.phase {
+            Phase::Ended(ending) => ending.origin,
+            phase => phase.detour().map(|detour| detour.origin),
         }
     }
 
@@ -251,42 +252,35 @@ impl Rollout {
 
     /// Returns the current step's share in basis points, or 0 before the first step.
     pub fn share(&self) -> u32 {
-        self.step.map_or(0, |step| self.plan.share(step))
+        self.step().map_or(0, |step| self.plan.share(step))
     }
 
-    /// Returns the index of the next step, which may be one past the end of the plan.
+    /// Returns the index of the next step, which may be past the end of the plan.
     pub fn next_step(&self) -> u32 {
-        self.step.map_or(0, |step| step.saturating_add(1))
+        self.step().map_or(0, |step| step.saturating_add(1))
     }
 
     /// Returns the next [rung](Plan::is_rung) down, or `None` if the rollout can't go any lower.
     pub fn step_back_target(&self) -> Option<u32> {
-        (0..self.position()?).rfind(|step| self.plan.is_rung(*step))
+        (0..self.step()?).rfind(|step| self.plan.is_rung(*step))
     }
 
-    /// Returns the next [rung](Plan::is_rung) on the way back to [`Self::stepped_back_from`], or
-    /// `None` if the rollout hasn't stepped back.
+    /// Returns the next [rung](Plan::is_rung) on the way back up, or `None` if the rollout hasn't
+    /// stepped back.
     pub fn return_target(&self) -> Option<u32> {
-        let origin = self.stepped_back_from?;
+        let origin = self.phase.detour()?.origin;
         let rung = (self.next_step()..origin).find(|step| self.plan.is_rung(*step));
         Some(rung.unwrap_or(origin))
     }
 
-    /// Returns whether the current position routes all traffic to the canaries.
+    /// Returns whether the current step routes all traffic to the canaries.
     pub fn has_all_traffic(&self) -> bool {
-        self.position()
-            .is_some_and(|position| self.plan.share(position) == WHOLE)
+        self.share() == WHOLE
     }
 
     /// Returns whether there are no more steps in the plan.
     pub fn is_at_last_step(&self) -> bool {
-        self.next_step() as usize >= self.plan.steps.len()
-    }
-
-    /// Returns whether this is a bake whose canary has the share it started with. A bake can only
-    /// pass at that share.
-    pub fn is_at_starting_share(&self) -> bool {
-        self.is_bake() && self.is_at_last_step()
+        self.next_step() >= self.plan.end()
     }
 
     /// Returns "bake" or "rollout", for use in messages.
@@ -297,18 +291,10 @@ impl Rollout {
     /// Describes the state in a message. Unlike [`State`], this doesn't call a rollout that has
     /// stepped back, or a bake, "progressing".
     pub(crate) fn describe_state(&self) -> String {
-        match self.state {
-            State::Progressing if self.stepped_back_from.is_some() => "stepped back".to_owned(),
-            State::Progressing if self.is_bake() => "being analyzed".to_owned(),
-            state => state.to_string(),
-        }
-    }
-
-    /// Returns the state to enter when a pause or hold ends.
-    pub(crate) fn running_state(&self) -> State {
-        match self.step {
-            Some(_) => State::Progressing,
-            None => State::Starting,
+        match (self.state(), self.phase) {
+            (State::Progressing, Phase::Baking) => "being analyzed".to_owned(),
+            (State::Progressing, phase) if phase.detour().is_some() => "stepped back".to_owned(),
+            (state, _) => state.to_string(),
         }
     }
 }
@@ -326,22 +312,6 @@ impl Finding {
     pub fn new(cause: Cause, message: impl Into<String>) -> Self {
         let message = message.into();
         Self { cause, message }
-    }
-}
-
-impl fmt::Display for State {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Starting => "starting",
-            Self::Progressing => "progressing",
-            Self::Paused => "paused",
-            Self::Held => "held",
-            Self::Completed => "completed",
-            Self::RolledBack => "rolled back",
-            Self::TakenOver => "taken over",
-            Self::Passed => "passed",
-            Self::NotAnalyzed => "not analyzed",
-        })
     }
 }
 

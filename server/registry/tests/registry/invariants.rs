@@ -91,7 +91,7 @@ fn check_rollouts(registry: &Registry) {
     for view in registry.services().filter_map(|service| service.view()) {
         let mut rollouts = registry.rollouts().for_service(&view.service);
         let analyzed =
-            rollouts.find(|rollout| rollout.is_under_analysis() && rollout.step.is_some());
+            rollouts.find(|rollout| rollout.is_under_analysis() && rollout.step().is_some());
         let canary = analyzed.and_then(|rollout| rollout.canary(&view.service));
         assert_eq!(view.canary.as_ref(), canary.map(|canary| &canary.group));
     }
@@ -100,7 +100,7 @@ fn check_rollouts(registry: &Registry) {
         for canary in &rollout.canaries {
             assert_eq!(rollouts.live(&canary.service), Some(rollout));
             let has_route = registry.view(&canary.service).is_some();
-            if has_route && rollout.step.is_some() {
+            if has_route && rollout.step().is_some() {
                 assert_eq!(registry.canary_weight(canary), rollout.share());
                 assert!(
                     registry

@@ -10,7 +10,7 @@ use trimtab_registry::history::Provenance;
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::rejection::RejectionKind;
 use trimtab_registry::revision::Revision;
-use trimtab_registry::rollout::{Action, Cause, Finding, Move, Plan, Rollout, State};
+use trimtab_registry::rollout::{Action, Cause, Finding, Move, Phase, Plan, Rollout, State};
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
@@ -93,7 +93,7 @@ impl World {
 
     /// Formats the rollout state and weights for "s", as in "held: v1=9900 v2=100".
     pub(crate) fn summary(&self) -> String {
-        format!("{}: {}", self.rollout().state, self.weights("s"))
+        format!("{}: {}", self.rollout().state(), self.weights("s"))
     }
 
     pub(crate) fn remove(&mut self, service_name: &str, ids: &[&str]) {
@@ -242,7 +242,7 @@ fn second_start_joins_the_same_group_and_replaces_another() {
     world.apply(&start(&[("s", "v3")])).unwrap();
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK v3:DARK");
     let replaced = world.registry.rollouts().get(first.id).unwrap();
-    assert_eq!(replaced.state, State::RolledBack);
+    assert_eq!(replaced.state(), State::RolledBack);
     world.apply_move(Move::Advance);
     assert_eq!(world.summary(), "progressing: v1=9900 v3=100");
 }
@@ -314,13 +314,13 @@ fn check_result_only_resumes_its_own_pause() {
     world.apply(&update_rollout(Action::Pause)).unwrap();
     world.rejected(&checked(0));
     world.apply(&update_rollout(Action::Resume)).unwrap();
-    assert_eq!(world.rollout().resumed_from, Cause::None);
+    assert_eq!(resumed_from(&world), Cause::None);
 
     world.apply_move(Move::Pause);
     world.apply(&checked(0)).unwrap();
-    assert_eq!(world.rollout().resumed_from, Cause::Check);
+    assert_eq!(resumed_from(&world), Cause::Check);
     world.apply_move(Move::Advance);
-    assert_eq!(world.rollout().resumed_from, Cause::None);
+    assert_eq!(resumed_from(&world), Cause::None);
 }
 
 #[test]
@@ -432,4 +432,11 @@ fn deploy_is_still_guarded_after_the_registry_loses_its_data() {
     world.apply(&switch).unwrap();
     world.apply(&bake).unwrap();
     assert_eq!(world.summary(), "progressing: v2=10000");
+}
+
+fn resumed_from(world: &World) -> Cause {
+    match world.rollout().phase {
+        Phase::Climbing(climb) => climb.resumed_from,
+        phase => panic!("{phase:?}"),
+    }
 }

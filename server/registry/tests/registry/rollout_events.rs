@@ -47,7 +47,7 @@ fn in_each_state() -> Vec<World> {
     let worlds: Vec<World> = moves.into_iter().map(world).collect();
     let states: Vec<_> = worlds
         .iter()
-        .map(|world| world.rollout().state.to_string())
+        .map(|world| world.rollout().state().to_string())
         .collect();
     assert_eq!(
         states,
@@ -323,7 +323,7 @@ fn restore_from_a_backup_pauses_live_rollouts() {
     world.registry.rebase_revisions(at).unwrap();
     let rollout = world.rollout();
     assert_eq!(
-        (rollout.state, rollout.finding.cause),
+        (rollout.state(), rollout.finding.cause),
         (State::Paused, Cause::Restored)
     );
 }

@@ -132,13 +132,13 @@ fn step_back_leads_to_the_first_step_and_is_undone_in_one_move() {
     world.rejected(&world.move_to(Move::Return));
     world.apply_move(Move::StepBack);
     assert_eq!(
-        (world.rollout().step, world.rollout().stepped_back_from),
+        (world.rollout().step(), world.rollout().stepped_back_from()),
         (Some(0), Some(3))
     );
     world.rejected(&world.move_to(Move::StepBack));
     world.apply_move(Move::Return);
     assert_eq!(
-        (world.summary(), world.rollout().stepped_back_from),
+        (world.summary(), world.rollout().stepped_back_from()),
         (bake, None)
     );
 }
@@ -149,7 +149,7 @@ fn rollback_remembers_where_the_step_back_began() {
     (0..3).for_each(|_| world.apply_move(Move::Advance));
     world.apply_move(Move::StepBack);
     world.apply_move(Move::RollBack);
-    assert_eq!(world.rollout().stepped_back_from, Some(3));
+    assert_eq!(world.rollout().stepped_back_from(), Some(3));
 }
 
 #[test]

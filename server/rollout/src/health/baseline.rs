@@ -11,7 +11,7 @@ use trimtab_load::threshold::Threshold;
 
 use crate::settings::Settings;
 use crate::statistics::tally::Tally;
-use crate::step::{Phase, SETTLING};
+use crate::step::{SETTLING, Stage};
 
 /// Minimum number of requests for a baseline. They must also span [`SETTLING`] intervals, to
 /// capture slow requests such as long polls.
@@ -132,13 +132,13 @@ impl Baseline {
         &mut self,
         recent_failures: Tally,
         threshold: Threshold,
-        phase: Phase,
+        stage: Stage,
     ) -> bool {
         let Some((baseline, recent_rate)) = self.error_rate.zip(recent_failures.mean()) else {
             return false;
         };
 
-        let rate_min = if phase == Phase::FullTraffic {
+        let rate_min = if stage == Stage::FullTraffic {
             0.0
         } else {
             self.median_error_rate

@@ -25,7 +25,7 @@ impl Health {
     /// Returns each release's unsuccessful requests since a step back, if the canary's rate is
     /// clearly higher.
     pub(super) fn find_failing_canary(&self, context: &Context<'_>) -> Option<Sides<Tally>> {
-        if !context.is_stepping_back || self.settings.failures.is_ignored {
+        if !context.rollout.phase.is_descending() || self.settings.failures.is_ignored {
             return None;
         }
 
@@ -49,7 +49,7 @@ impl Health {
             let mut since = self
                 .settled_windows()
                 .map(|count| self.canary_faults(&self.comparable_faults(count).canary));
-            !context.is_stepping_back
+            !context.rollout.phase.is_descending()
                 || since.any(|since| self.is_clearly_higher(earlier.canary, since))
         };
         self.state.canary_problem = match self.find_failing_canary(context) {

@@ -27,7 +27,9 @@ impl Health {
 
         Sides::from_fn(|side| match side {
             _ if failing == Some(side) => Condition::Failing,
-            Side::Control if context.is_stepping_back && self.is_control_unproven() => {
+            Side::Control
+                if context.rollout.phase.is_descending() && self.is_control_unproven() =>
+            {
                 Condition::Unproven
             }
             Side::Canary if self.state.canary_problem.is_some() => Condition::Degraded,
@@ -42,7 +44,7 @@ impl Health {
             return side == Side::Canary;
         }
 
-        let is_comparable = context.rollout.stepped_back_from.is_none()
+        let is_comparable = context.rollout.phase.detour().is_none()
             || context.elapsed_intervals >= FAIR_COMPARISON;
         let other = self.sum_side(side.other(), INTERVALS_PER_MINUTE);
         is_comparable

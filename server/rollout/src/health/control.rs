@@ -142,7 +142,7 @@ impl Health {
         let mut windows = vec![(INTERVALS_PER_MINUTE, ALPHA)];
         // Weaker evidence is enough if the service is degraded.
         let is_degraded = self.assess_recent(context).classification > Classification::Skipped;
-        if is_degraded && context.rollout.stepped_back_from.is_none() {
+        if is_degraded && context.rollout.phase.detour().is_none() {
             windows.push((SETTLING, BLOCK_STEP_BACK_ALPHA));
         } else if is_degraded && context.step.index == 0 {
             // The canary now has too few requests in any one minute to show that the control can't

@@ -13,7 +13,7 @@ use crate::interval::{Interval, ReleaseTraffic};
 use crate::settings::Settings;
 use crate::sides::Side;
 use crate::statistics::tally::Tally;
-use crate::step::{DECAY, INTERVALS_PER_MINUTE, LONG_WINDOW, Phase};
+use crate::step::{DECAY, INTERVALS_PER_MINUTE, LONG_WINDOW, Stage};
 
 /// Successes have fallen once they're this far below normal. The required drop is closer to the
 /// maximum at low traffic, where a smaller one could be noise.
@@ -96,7 +96,7 @@ impl Successes {
         // Freeze the baseline as soon as client errors seem to be replacing successes. At low
         // traffic, they would otherwise come to look normal before the drop is significant.
         let are_replaced = missing_successes.min(extra_errors) > baseline * DROP_MIN / 2.0;
-        let is_baseline_frozen = are_replaced && context.step.phase > Phase::Bake;
+        let is_baseline_frozen = are_replaced && context.step.stage > Stage::Bake;
         if !is_baseline_frozen {
             self.baseline = self.baseline * DECAY + Tally::new(successes, 1.0);
             self.baseline_client_errors =

@@ -10,7 +10,7 @@ use crate::assessment::{Context, metric};
 use crate::sides::Sides;
 use crate::statistics::sequential_test::{SequentialTest, Tolerance};
 use crate::statistics::tally::{Breakdown, Tally};
-use crate::step::Phase;
+use crate::step::Stage;
 
 /// Significance level for one-off comparisons of totals.
 const ALPHA: f64 = 0.001;
@@ -80,7 +80,7 @@ impl FaultTracker {
         let clock = context.clock;
         let step = context.step;
         // The timer can advance by several intervals at once, skipping over an exact multiple.
-        let is_due = step.phase == Phase::Bake
+        let is_due = step.stage == Stage::Bake
             && context.is_step_time_elapsed()
             && clock.counted_intervals % step.intervals < clock.added_intervals;
         let is_rare = self.step.canary.all.requests

@@ -33,7 +33,7 @@ use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, SEGMENTS_MAX, Tally, is_bucket_set};
-use crate::step::{DECAY, INTERVALS_PER_MINUTE, Phase};
+use crate::step::{DECAY, INTERVALS_PER_MINUTE, Stage};
 
 /// Maximum number of methods in a checkpoint. Checkpoints are written often, so must stay small.
 const STORED_METHODS_MAX: usize = 3;
@@ -261,7 +261,7 @@ impl Counts {
     ) -> Option<Sides<f64>> {
         // After the bake, the canary's higher load can cause some errors, but is unlikely to make
         // most requests fail. Only collect evidence if the last minute's fault rate is above 50%.
-        if context.step.phase > Phase::Bake
+        if context.step.stage > Stage::Bake
             && self.last_minute_totals().canary.all.mean() <= Some(0.5)
         {
             return None;
@@ -440,7 +440,7 @@ impl Counts {
         let step = &self.state.all.step;
         if context.step.relies_on_baseline {
             bake::assess_excess(self.fault, step)
-        } else if context.step.phase != Phase::Bake {
+        } else if context.step.stage != Stage::Bake {
             None
         } else if let Some(excess) = bake::assess_excess(self.fault, step) {
             Some(excess)
@@ -456,7 +456,7 @@ impl Counts {
     /// Classifies a fault rate that's too high, but that the sequential test hasn't confirmed.
     fn classify_recent_excess(&self, context: &Context<'_>) -> Option<Classification> {
         let (step, minute) = (&self.state.all.step, self.last_minute_totals());
-        let is_after_bake = context.step.phase > Phase::Bake;
+        let is_after_bake = context.step.stage > Stage::Bake;
         let is_significant = minute.is_significantly_above_threshold();
         if is_after_bake && is_significant && self.last_minute.is_full() && minute.is_worse() {
             return Some(Classification::WorseUnderLoad);
@@ -467,7 +467,7 @@ impl Counts {
         // last, and the control has to show that it works before it gets more traffic.
         let threshold = PERSISTENT_THRESHOLD.above(step.control.mean().unwrap_or(0.0));
         let is_persistent = is_after_bake
-            && context.rollout.stepped_back_from.is_some()
+            && context.rollout.phase.detour().is_some()
             && minute.excess() > 0.0
             && step.excess() > 0.0
             && step.canary.all.mean() > Some(threshold);

@@ -26,7 +26,7 @@ use crate::settings::Settings;
 use crate::sides::Sides;
 use crate::statistics::sign_test;
 use crate::statistics::tally::{Breakdown, Tally, instance_segment};
-use crate::step::{LONG_WINDOW, Phase};
+use crate::step::{LONG_WINDOW, Stage};
 
 /// Outside the bake, the latency threshold is at least this many times the control's latency.
 /// Earlier steps have a cold canary, and later steps put more load on the canary than on the
@@ -193,10 +193,10 @@ impl Latency {
 
     /// Returns the rule for overall mean latency in this step.
     fn mean_rule(&self, context: &Context<'_>) -> Rule {
-        let ratio = match context.step.phase {
-            Phase::Bake => 1.0,
-            Phase::BeforeBake if context.step.share >= SAFE_SHARE_MAX => RATIO_NEAR_BAKE,
-            Phase::BeforeBake | Phase::AfterBake | Phase::FullTraffic => RATIO_OUTSIDE_BAKE,
+        let ratio = match context.step.stage {
+            Stage::Bake => 1.0,
+            Stage::BeforeBake if context.step.share >= SAFE_SHARE_MAX => RATIO_NEAR_BAKE,
+            Stage::BeforeBake | Stage::AfterBake | Stage::FullTraffic => RATIO_OUTSIDE_BAKE,
         };
         let threshold = self.settings.threshold.at_least(Threshold::new(ratio, 0.0));
         Rule {

@@ -13,7 +13,7 @@ use crate::interval::Interval;
 use crate::settings::Settings;
 use crate::sides::Sides;
 use crate::statistics::tally::Breakdown;
-use crate::step::Phase;
+use crate::step::Stage;
 
 /// Maximum number of methods listed in a verdict.
 const LISTED_METHODS_MAX: usize = 3;
@@ -91,7 +91,7 @@ impl Comparison for Means {
             }
         }
 
-        let is_due = context.step.phase == Phase::Bake && context.is_step_time_elapsed();
+        let is_due = context.step.stage == Stage::Bake && context.is_step_time_elapsed();
         if blocker.is_none() && self.schedule == Schedule::AtEndOfBake && !is_due {
             blocker = Some(NoData::BakeInProgress);
         }

@@ -15,7 +15,7 @@ use crate::finding::{NoData, Quantity, QueryError};
 use crate::interval::Interval;
 use crate::settings::Settings;
 use crate::statistics::tally::Tally;
-use crate::step::{OBSERVATIONS_MIN, Phase};
+use crate::step::{OBSERVATIONS_MIN, Stage};
 
 #[derive(Debug)]
 pub(super) struct Queries {
@@ -51,7 +51,7 @@ impl Queries {
             last_error,
         } = self.summaries.get(name).cloned().unwrap_or_default();
 
-        let is_bake = context.step.phase == Phase::Bake;
+        let is_bake = context.step.stage == Stage::Bake;
         match last_error {
             Some(QueryError::Undefined | QueryError::Failed(_)) => last_error,
             Some(_) if is_bake => last_error,

@@ -13,7 +13,7 @@ use crate::finding::{Finding, NoData};
 use crate::interval::{Interval, Origin, ReleaseTraffic};
 use crate::sides::Sides;
 use crate::statistics::tally::Tally;
-use crate::step::{DECAY, LONG_WINDOW, Phase, SETTLING, intervals_for};
+use crate::step::{DECAY, LONG_WINDOW, SETTLING, Stage, intervals_for};
 
 /// Number of canary requests below which a step is extended.
 const REQUESTS_MIN: u64 = 20;
@@ -107,7 +107,7 @@ impl Requests {
         }
 
         let is_split_unmeasurable = context.elapsed_intervals == 0
-            || context.step.phase == Phase::FullTraffic
+            || context.step.stage == Stage::FullTraffic
             || context.is_connecting
             || context.is_after_step_back()
             || canary.coverage.min(control.coverage) == 0.0;

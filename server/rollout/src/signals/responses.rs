@@ -25,7 +25,7 @@ use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally, instance_segment};
-use crate::step::{INTERVALS_PER_MINUTE, Phase};
+use crate::step::{INTERVALS_PER_MINUTE, Stage};
 
 /// Maximum number of tracked response classes.
 const CLASSES_MAX: usize = COMBINED_METHODS_MAX;
@@ -417,7 +417,7 @@ fn may_be_missing(context: &Context<'_>, count: &FaultTracker) -> bool {
             .is_some_and(|threshold| canary.mean() > Some(threshold.max(0.5)));
 
     count.step.is_significantly_above_threshold()
-        || (context.step.phase == Phase::Bake && is_mostly_missing)
+        || (context.step.stage == Stage::Bake && is_mostly_missing)
 }
 
 impl ResponseClass {

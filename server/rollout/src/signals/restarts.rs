@@ -19,7 +19,7 @@ use crate::assessment::{Assessment, Classification, Context, metric};
 use crate::finding::{Finding, NoData};
 use crate::interval::Interval;
 use crate::sides::{Side, Sides};
-use crate::step::{self, LONG_WINDOW, Phase};
+use crate::step::{self, LONG_WINDOW, Stage};
 
 /// An event starts with one instance's exit, and includes any other instances that exit within this
 /// time.
@@ -103,7 +103,7 @@ impl Restarts {
             Classification::WorseCount
         } else if !is_excessive {
             Classification::Pass
-        } else if context.step.phase == Phase::FullTraffic {
+        } else if context.step.stage == Stage::FullTraffic {
             // At 100%, a failed signal causes a step back rather than a rollback, so weaker
             // evidence is enough.
             Classification::WorseCount

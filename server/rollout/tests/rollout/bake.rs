@@ -171,7 +171,7 @@ fn baseline_survives_restarts_and_long_canaries() {
 
         world.canary = release;
         bake(&mut world);
-        assert_eq!(world.log.rollout().state, expected, "{}", world.message());
+        assert_eq!(world.log.rollout().state(), expected, "{}", world.message());
     }
 }
 
@@ -185,7 +185,11 @@ fn step_back_that_went_badly_is_not_repeated_by_the_next_bake() {
     world.log.update_rollout(Action::Promote);
 
     world.log.start(bake_for(1_800));
-    assert!(stored_checkpoint(&world.log.rollout()).is_rollback_unsafe);
+    assert!(
+        stored_checkpoint(&world.log.rollout())
+            .control_failure()
+            .is_some()
+    );
     assert_eq!(world.run_to_verdict(), "held at 10000");
     assert!(!notifications(&world).contains(&NotificationKind::SteppedBack));
 }
@@ -208,7 +212,7 @@ fn bake_that_cannot_step_back_does_not_pass_by_outlasting_the_problem() {
         assert_eq!(world.stage(), "held at 10000");
 
         world.canary = HEALTHY;
-        let seconds = world.run_until(|world| world.log.rollout().state == State::Passed);
+        let seconds = world.run_until(|world| world.log.rollout().state() == State::Passed);
         assert!(seconds >= 600, "{seconds}");
     }
 }
@@ -276,7 +280,7 @@ fn report_only_holds_and_blocks_the_switch_even_after_a_shift() {
             Err(Rejection::Deploy(DeployRejection::NotPassed { .. }))
         ));
     }
-    assert_eq!(world.log.rollout().state, State::TakenOver);
+    assert_eq!(world.log.rollout().state(), State::TakenOver);
 
     let force = Change {
         force: true,

@@ -22,7 +22,7 @@ fn healthy_release_completes_in_15_minutes() {
     let mut world = World::new(Plan::default());
     let times: Vec<u32> = (0..5).map(|_| world.run_to_next_stage()).collect();
     assert_eq!(times, [61, 61, 61, 601, 121]);
-    assert_eq!(world.stage(), "completed at 9000");
+    assert_eq!(world.stage(), "completed at 10000");
     assert_eq!(
         world.message(),
         "canary analysis found no regression in 30,000 requests. Not checked: responses, cpu, \
@@ -81,7 +81,7 @@ fn shared_outage_in_any_step_does_not_cause_a_rollback() {
         (world.canary, world.control) = (failing(0.2), failing(0.2));
         world.run(60);
         (world.canary, world.control) = (HEALTHY, HEALTHY);
-        assert_eq!(world.run_to_verdict(), "completed at 9000", "{start}");
+        assert_eq!(world.run_to_verdict(), "completed at 10000", "{start}");
     }
 }
 
@@ -105,7 +105,7 @@ fn dead_canary_instance_holds_the_rollout_and_is_reported() {
     world.assert_reason(finding!(Finding::SuggestDrain(id) if id.as_str() == "v2-0"));
     world.canary = HEALTHY;
     world.run_to_next_stage();
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
 }
 
 #[test]
@@ -128,12 +128,12 @@ fn client_errors_only_count_relative_to_the_control() {
             world.signal("success-rate").verdict(),
         )
     };
-    assert_eq!(run_to_verdict(0.1, false).0, "completed at 9000");
+    assert_eq!(run_to_verdict(0.1, false).0, "completed at 10000");
     assert_eq!(
         run_to_verdict(1.0, false),
         ("rolled back at 100".into(), SignalVerdict::Fail)
     );
-    assert_eq!(run_to_verdict(1.0, true).0, "completed at 9000");
+    assert_eq!(run_to_verdict(1.0, true).0, "completed at 10000");
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn slower_release_is_rolled_back_unless_it_warms_up() {
     world.run_to("progressing at 5000");
     world.run(200);
     world.canary = HEALTHY;
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn ignored_signal_keeps_its_metrics_and_is_reported() {
             ..Plan::default()
         },
     );
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
     world.assert_message_contains("latency (ignored)");
     assert!(world.signal("latency").metrics[0].canary() > 29.0);
 }
@@ -205,13 +205,13 @@ fn rollout_without_traffic_is_held_unless_told_to_continue() {
     world.assert_reason(finding!(Finding::NoData(NoData::NoTraffic)));
     world.requests_per_second = 100.0;
     world.run_to_next_stage();
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
 
     let mut world = idle(Plan {
         if_no_data: IfNoData::Continue,
         ..Plan::default()
     });
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
     world.assert_message_contains("too little traffic data for a verdict");
 }
 
@@ -221,7 +221,7 @@ fn low_traffic_release_ships_with_an_error_rate_bound() {
         requests_per_second: 0.5,
         ..World::new(Plan::default())
     };
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
     world.assert_message_contains(
         "0 of 150 requests failed, but the true error rate could be as high as 2.0%",
     );
@@ -308,14 +308,14 @@ fn planned_pauses_start_after_the_step_passes() {
         assert_eq!(world.log.rollout().finding.cause, cause);
         world.log.update_rollout(Action::Resume);
     }
-    assert_eq!(world.run_to_verdict(), "completed at 5000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
 }
 
 #[test]
 fn bake_that_an_operator_ended_has_no_verdict() {
     let mut world = World::new(Plan::default());
     (0..4).for_each(|_| world.log.update_rollout(Action::Promote));
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
     world.assert_message_contains("no verdict");
 }
 
@@ -386,7 +386,7 @@ fn canary_that_returns_before_the_control_is_not_rolled_back() {
     world.run(5);
     world.log.register_group("s", "v1");
     world.run_to_next_stage();
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
 }
 
 #[test]

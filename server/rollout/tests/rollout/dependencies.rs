@@ -45,6 +45,8 @@ fn rollout_waits_in_place_for_a_dependency_that_has_changed_and_then_ships() {
         .controller
         .checkpoint(world.log.rollout().id)
         .unwrap()
+        .progress
+        .unwrap()
         .waits_for
         .unwrap();
     assert!(
@@ -54,7 +56,7 @@ fn rollout_waits_in_place_for_a_dependency_that_has_changed_and_then_ships() {
     world.shared_failures = |_| 0.0;
     world.run_to_next_stage();
     assert_eq!(world.stage(), "progressing at 9000", "{}", world.message());
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
 }
 
 #[test]
@@ -64,7 +66,7 @@ fn rollout_waits_for_a_dependency_for_15_minutes_at_most() {
     assert_eq!(world.stage(), "progressing at 5000");
     fail_for(&mut world, 2 * 60);
     assert!(
-        world.log.rollout().stepped_back_from.is_some(),
+        world.log.rollout().stepped_back_from().is_some(),
         "{}",
         world.stage()
     );
@@ -75,7 +77,7 @@ fn rollout_steps_back_and_names_a_dependency_that_has_not_changed() {
     let mut world = in_outage(false);
     fail_for(&mut world, 120);
     assert!(
-        world.log.rollout().stepped_back_from.is_some(),
+        world.log.rollout().stepped_back_from().is_some(),
         "{}",
         world.stage()
     );
@@ -87,7 +89,7 @@ fn worse_canary_is_rolled_back_while_a_dependency_fails() {
     let mut world = in_outage(true);
     (world.shared_failures, world.canary) = (|_| 0.2, failing(0.6));
     fail_for(&mut world, 180);
-    assert_eq!(world.log.rollout().state, State::RolledBack);
+    assert_eq!(world.log.rollout().state(), State::RolledBack);
 }
 
 /// Runs a rollout in which the control calls "db" once per request and the canary `factor` times.
@@ -120,7 +122,11 @@ fn load_reports_feed_the_outbound_requests_signal() {
         (1, true, Quantity::ErrorRate("requests to db".into())),
     ] {
         let world = with_outgoing_requests(factor, should_fail, true);
-        assert_eq!(world.log.rollout().state, State::RolledBack, "{expected:?}");
+        assert_eq!(
+            world.log.rollout().state(),
+            State::RolledBack,
+            "{expected:?}"
+        );
         world.assert_reason(finding!(Finding::Mean(Mean::ExceedsThreshold(quantity, _))
             if *quantity == expected));
     }
@@ -131,7 +137,10 @@ fn load_reports_feed_the_outbound_requests_signal() {
 #[test]
 fn unverified_caller_cannot_stop_a_release() {
     assert_eq!(
-        with_outgoing_requests(10, true, false).log.rollout().state,
+        with_outgoing_requests(10, true, false)
+            .log
+            .rollout()
+            .state(),
         State::Completed
     );
 }

@@ -136,7 +136,7 @@ fn rerun_finishes_a_job_canceled_at_any_line() {
             Line::Succeeded,
             "{lines}"
         );
-        assert_eq!(team.log.rollout().state, State::Passed);
+        assert_eq!(team.log.rollout().state(), State::Passed);
         assert_eq!(team.state("blue"), None);
     }
 }
@@ -145,7 +145,7 @@ fn rerun_finishes_a_job_canceled_at_any_line() {
 fn first_deploy_succeeds_without_analysis() {
     let mut team = Team::new("blue");
     assert_eq!(run_script(&mut team, "blue", false), Line::Succeeded);
-    assert_eq!(team.log.rollout().state, State::NotAnalyzed);
+    assert_eq!(team.log.rollout().state(), State::NotAnalyzed);
 }
 
 #[test]

@@ -51,7 +51,7 @@ fn five_minutes_without_traffic_only_delay_the_rollout() {
         world.requests_per_second = 0.0;
         world.run(300);
         world.requests_per_second = 20.0;
-        assert_eq!(world.run_to_verdict(), "completed at 9000");
+        assert_eq!(world.run_to_verdict(), "completed at 10000");
         assert!(world.seconds >= 1_200, "{}", world.seconds);
     }
 }
@@ -63,12 +63,12 @@ fn bursty_or_low_traffic_is_not_a_traffic_drop() {
         world.requests_per_second = if second % 30 == 10 { 600.0 } else { 0.0 };
         world.run(1);
     }
-    assert_eq!(world.stage(), "completed at 9000");
+    assert_eq!(world.stage(), "completed at 10000");
     let mut world = World {
         requests_per_second: 2.0,
         ..World::new(Default::default())
     };
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn cold_start_errors_are_tolerated_and_reported() {
         cold_start_failures: 3.0,
         ..HEALTHY
     });
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
     assert!(
         world
             .signal("error-rate")
@@ -111,7 +111,7 @@ fn release_ships_once_its_faulty_instance_is_drained() {
     world.assert_reason(finding!(Finding::SuggestDrain(id) if id.as_str() == "v2-0"));
     world.log.adjust("v2-0", Adjustment::Drain(None));
     world.run_to_next_stage();
-    world.run_to("completed at 9000");
+    world.run_to("completed at 10000");
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn bad_release_on_two_instances_gets_no_advice_to_drain() {
         world.run_until(|world| {
             let checkpoint = world.controller.checkpoint(world.log.rollout().id);
             let waits_for = checkpoint
-                .and_then(|checkpoint| checkpoint.waits_for)
+                .and_then(|checkpoint| checkpoint.progress.unwrap().waits_for)
                 .unwrap_or_default();
             assert!(
                 !waits_for.message.contains("drain"),
@@ -152,7 +152,7 @@ fn drain_and_reconnect_do_not_count_as_errors() {
     world.canary.is_reached = false;
     world.run(3);
     world.canary = HEALTHY;
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
     assert_eq!(world.signal("error-rate").metrics[0].canary, Some(0.0));
 }
 
@@ -162,8 +162,8 @@ fn latency_comparison_is_independent_of_histogram_buckets() {
         for (factor, expected) in [
             (1.4, "rolled back at 5000"),
             (1.25, "rolled back at 5000"),
-            (101.0 / 95.0, "completed at 9000"),
-            (1.15, "completed at 9000"),
+            (101.0 / 95.0, "completed at 10000"),
+            (1.15, "completed at 10000"),
         ] {
             let steady = |latency_ms| Release {
                 spread: 0.0,
@@ -202,7 +202,7 @@ fn latency_is_skipped_when_open_streams_mask_it() {
         control,
         ..with(with_latency(200.0))
     };
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
     world.assert_message_contains("Not checked: responses, latency, response-size");
     assert!(world.signal("latency").message.contains("open streams"));
 }
@@ -240,5 +240,5 @@ fn streams_from_before_the_rollout_do_not_count_against_the_canary() {
         streams: 500.0,
         ..HEALTHY
     });
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
 }

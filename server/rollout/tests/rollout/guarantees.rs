@@ -13,15 +13,15 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
         .iter()
         .any(|verdict| !verdict.control_problem.is_empty());
     let is_canary_worse = verdicts.iter().any(has_worse_canary);
-    let context = || format!("{} at {}: {verdicts:#?}", after.state, after.share());
+    let context = || format!("{} at {}: {verdicts:#?}", after.state(), after.share());
 
-    let is_lower = after.state == State::RolledBack || after.position() < before.position();
+    let is_lower = after.state() == State::RolledBack || after.step() < before.step();
     assert!(
         !(is_lower && is_control_worse),
         "traffic shifted to a worse control. {}",
         context()
     );
-    let is_higher = after.position() > before.position();
+    let is_higher = after.step() > before.step();
     assert!(
         !(is_higher && is_canary_worse) || is_control_worse,
         "traffic shifted to a worse canary. {}",
@@ -29,8 +29,8 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
     );
 
     // While only the control is failing, a rollout moves on without waiting for its signals.
-    let ends_bake = before.step == Some(before.plan.bake_step());
-    if (is_higher && ends_bake || after.state == State::Passed) && !is_control_worse {
+    let ends_bake = before.step() == Some(before.plan.bake_step());
+    if (is_higher && ends_bake || after.state() == State::Passed) && !is_control_worse {
         let mut signals = verdicts.iter().flat_map(|verdict| &verdict.signals);
         assert!(
             !signals.any(|signal| exceeds_threshold(signal, &after.plan)),
@@ -40,20 +40,20 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
     }
 
     // Above the bake's share, the canary may only look worse because it's under more load.
-    let is_above_bake = after.step > Some(after.plan.bake_step());
+    let is_above_bake = after.step() > Some(after.plan.bake_step());
     let is_exempt = is_control_worse || after.plan.report_only || is_above_bake;
-    if after.state == State::Held && !is_exempt {
-        let can_roll_back =
-            registry.check_roll_back(after).is_ok() && !stored_checkpoint(after).is_rollback_unsafe;
+    if after.state() == State::Held && !is_exempt {
+        let can_roll_back = registry.check_roll_back(after).is_ok()
+            && stored_checkpoint(after).control_failure().is_none();
         let is_held_as_worse = is_canary_worse && after.finding.cause == Cause::Analysis;
         assert!(
-            !(is_held_as_worse && can_roll_back) || before.state == State::Held,
+            !(is_held_as_worse && can_roll_back) || before.state() == State::Held,
             "a worse canary is held. {}",
             context()
         );
         let can_step_back = registry.check_step_back(after).is_ok()
-            && !after.is_suspicion_overridden
-            && !stored_checkpoint(after).is_rollback_unsafe;
+            && !after.overruled.contains(&Cause::CanarySuspected)
+            && stored_checkpoint(after).control_failure().is_none();
         assert!(
             !(after.finding.cause == Cause::CanarySuspected && can_step_back),
             "a suspected canary is held above its first share. {}",

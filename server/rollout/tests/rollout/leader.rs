@@ -50,7 +50,7 @@ fn new_leader_keeps_the_evidence_and_the_hold() {
         canary,
         ..World::new(Plan::default())
     };
-    let is_rolled_back = |world: &World| world.log.rollout().state == State::RolledBack;
+    let is_rolled_back = |world: &World| world.log.rollout().state() == State::RolledBack;
     let uninterrupted = failing_world().run_until(is_rolled_back);
 
     // Gathering the evidence from scratch would take at least four 5-second intervals.
@@ -150,6 +150,8 @@ fn step_waits_for_polling_callers() {
     let checkpoint = world.controller.checkpoint(world.log.rollout().id).unwrap();
     assert!(
         checkpoint
+            .progress
+            .unwrap()
             .waits_for
             .unwrap()
             .message

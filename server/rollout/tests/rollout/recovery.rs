@@ -25,7 +25,13 @@ fn run_outage(world: &mut World, seconds: u32) {
 /// Returns the message that `status` shows while the rollout waits.
 fn waits_for(world: &World) -> String {
     let checkpoint = world.controller.checkpoint(world.log.rollout().id);
-    checkpoint.unwrap().waits_for.unwrap().message
+    checkpoint
+        .unwrap()
+        .progress
+        .unwrap()
+        .waits_for
+        .unwrap()
+        .message
 }
 
 #[test]
@@ -90,7 +96,7 @@ fn release_that_recovers_climbs_back_one_rung_at_a_time() {
     for stage in [
         "progressing at 5000",
         "progressing at 9000",
-        "completed at 9000",
+        "completed at 10000",
     ] {
         world.run_to_next_stage();
         assert_eq!(world.stage(), stage);
@@ -101,7 +107,11 @@ fn release_that_recovers_climbs_back_one_rung_at_a_time() {
 fn short_outages_only_hold_a_rollout_after_six_steps_back() {
     let mut world = shipped();
     for outage in 1..=6 {
-        assert_eq!(world.stage(), "completed at 9000", "before outage {outage}");
+        assert_eq!(
+            world.stage(),
+            "completed at 10000",
+            "before outage {outage}"
+        );
         (world.canary, world.control) = (failing(1.0), failing(1.0));
         world.run(30);
         (world.canary, world.control) = (HEALTHY, HEALTHY);
@@ -117,7 +127,7 @@ fn two_short_outages_and_a_long_one_do_not_hold_a_rollout() {
         run_outage(&mut world, seconds);
         world.run(400);
     }
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
 }
 
 #[test]
@@ -137,7 +147,7 @@ fn traffic_does_not_keep_moving_to_a_control_that_looks_worse() {
 #[test]
 fn failing_canary_does_not_send_another_service_to_a_dead_control() {
     let mut world = World::with_services(&["s", "t"], Plan::default());
-    world.run_to("completed at 9000");
+    world.run_to("completed at 10000");
     (world.canary, world.other_control) = (failing(1.0), failing(1.0));
     world.run(600);
     assert_eq!(steps_back(&world), [9_000]);
@@ -148,7 +158,7 @@ fn control_that_was_only_cold_is_tried_again_in_the_next_incident() {
     let mut world = shipped();
     world.control = with_latency(100.0);
     run_outage(&mut world, 20);
-    world.run_to("completed at 9000");
+    world.run_to("completed at 10000");
     world.control = HEALTHY;
     world.run(300);
 
@@ -176,7 +186,7 @@ fn tolerated_client_errors_do_not_count_against_a_release_after_an_outage() {
         let mut world = shipped_with(plan, not_found);
         run_outage(&mut world, 20);
         world.run(600);
-        assert_eq!(world.stage(), "completed at 9000");
+        assert_eq!(world.stage(), "completed at 10000");
         assert_eq!(steps_back(&world), [9_000]);
     }
 }
@@ -206,7 +216,7 @@ fn long_steps_are_not_repeated_in_full() {
     assert_eq!(world.stage(), "progressing at 9000");
 
     world.run(660);
-    assert_eq!(world.stage(), "completed at 9000");
+    assert_eq!(world.stage(), "completed at 10000");
 }
 
 #[test]

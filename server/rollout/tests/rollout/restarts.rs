@@ -89,7 +89,7 @@ fn crash_loop_of_one_instance_holds_the_rollout_and_is_reported() {
 #[test]
 fn restarts_in_both_releases_do_not_count_against_the_canary() {
     let world = with_crashes(&[("v2", 0, 70), ("v2", 1, 110), ("v1", 0, 80), ("v1", 2, 100)]);
-    assert_eq!(world.stage(), "completed at 9000");
+    assert_eq!(world.stage(), "completed at 10000");
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn single_crash_event_is_tolerated_even_across_instances() {
         (0..ended).for_each(|number| world.log.register("s", "v2", number));
         assert_eq!(
             world.run_to_verdict(),
-            "completed at 9000",
+            "completed at 10000",
             "{}",
             world.message()
         );

@@ -147,7 +147,7 @@ impl Run {
         log.start(plan);
         let rollout = log.rollout();
         let summary = Summary {
-            state: rollout.state,
+            state: rollout.state(),
             message: String::new(),
             bake: Vec::new(),
             reason: Reason::default(),
@@ -215,7 +215,7 @@ impl Run {
         let (to, finding) = self.analyzer.decide(&log.registry, &rollout);
         let is_repeated_hold = to == Move::Hold
             && rollout.finding.cause == finding.cause
-            && rollout.state == State::Held;
+            && rollout.state() == State::Held;
         if to == Move::Stay || is_repeated_hold {
             return;
         }
@@ -238,8 +238,8 @@ impl Run {
         let (rollout, now) = (self.log.rollout(), self.moment());
         self.analyzer.sync_step(&rollout);
         let (summary, share) = (&mut self.summary, (now.share * 100.0).round() as u32);
-        if summary.state != rollout.state {
-            (summary.state, summary.minute) = (rollout.state, now.minute);
+        if summary.state != rollout.state() {
+            (summary.state, summary.minute) = (rollout.state(), now.minute);
         }
         if summary.state == State::Held {
             summary
@@ -255,7 +255,8 @@ impl Run {
     /// Switches and bakes again after the first bake, unless a hold has ended the script.
     fn continue_script(&mut self) {
         let bake = self.log.rollout();
-        if bake.state != State::Passed || bake.has_all_traffic() || self.summary.held_at.is_some() {
+        if bake.state() != State::Passed || bake.has_all_traffic() || self.summary.held_at.is_some()
+        {
             return;
         }
 
@@ -295,7 +296,7 @@ impl Run {
     ) -> Summary {
         for _ in 0..3 * 3_600_000 / INTERVAL_MS {
             let (rollout, moment) = (self.log.rollout(), self.moment());
-            let is_over = match rollout.state {
+            let is_over = match rollout.state() {
                 State::RolledBack => true,
                 State::Completed => moment.minute >= minutes,
                 state => state == State::Held && moment.minute >= minutes.max(45.0),

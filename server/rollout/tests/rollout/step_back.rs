@@ -20,7 +20,7 @@ fn with_shared_database() -> World {
 pub(crate) fn shipped() -> World {
     let mut world = World::small(3, HEALTHY);
     world.run(1_200);
-    assert_eq!(world.stage(), "completed at 9000");
+    assert_eq!(world.stage(), "completed at 10000");
     world
 }
 
@@ -47,7 +47,7 @@ fn shared_database_overload_holds_the_rollout_across_leader_changes() {
 
     // Once an operator promotes the rollout, it no longer steps back.
     world.log.update_rollout(Action::Promote);
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
     world.assert_message_contains("resource-growth, service");
 }
 
@@ -83,7 +83,7 @@ fn rollout_continues_and_notifies_once_if_the_control_breaks() {
     world.control = failing(0.1);
     assert_eq!(
         (world.run_to_verdict(), steps_back(&world)),
-        ("completed at 9000".into(), vec![])
+        ("completed at 10000".into(), vec![])
     );
     world.assert_message_contains("Rolling back may be unsafe: s v1 has a non-success rate of 10.");
     assert_eq!(count(&world, NotificationKind::ControlDegraded), 1);
@@ -180,7 +180,7 @@ fn shipped_release_that_cannot_step_back_is_reported_once() {
         ..Plan::default()
     };
     let mut world = World::new(plan);
-    world.run_to("completed at 9000");
+    world.run_to("completed at 10000");
     world.canary = failing(0.03);
     world.run_until(|world| {
         assert!(world.teardowns.is_empty());
@@ -215,7 +215,7 @@ fn initial_outage_does_not_hide_a_bad_release() {
 
     let mut world = World::small(3, failing(0.4));
     world.control = HEALTHY;
-    world.run_to("completed at 9000");
+    world.run_to("completed at 10000");
     world.run(200);
     world.canary = failing(0.1);
     world.run_to("rolled back at 100");
@@ -230,7 +230,7 @@ fn single_outage_only_delays_the_rollout() {
         (world.canary, world.control) = (HEALTHY, HEALTHY);
         assert_eq!(
             (world.run_to_verdict(), steps_back(&world)),
-            ("completed at 9000".into(), vec![9_000, 5_000])
+            ("completed at 10000".into(), vec![9_000, 5_000])
         );
     }
 }
@@ -279,7 +279,7 @@ fn shipped_release_returns_to_full_traffic_if_the_control_is_worse() {
         world.run(600);
         assert_eq!(
             (world.stage(), steps_back(&world)),
-            ("completed at 9000".into(), vec![9_000])
+            ("completed at 10000".into(), vec![9_000])
         );
         let notifications = world.log.rollout().notifications.clone().into_iter();
         let warnings =
@@ -334,7 +334,7 @@ fn monitoring_after_shipping_requires_a_baseline() {
         requests_per_second: 0.06,
         ..World::new(Plan::default())
     };
-    world.run_to("completed at 9000");
+    world.run_to("completed at 10000");
     assert!(!is_promised(&world));
 }
 
@@ -343,7 +343,7 @@ fn hotfix_ships_during_an_outage() {
     let mut world = World::small(3, failing(0.3));
     assert_eq!(
         (world.run_to_verdict(), steps_back(&world)),
-        ("completed at 9000".into(), vec![])
+        ("completed at 10000".into(), vec![])
     );
 }
 
@@ -353,7 +353,7 @@ fn teardown_waits_while_the_service_gets_worse() {
         teardown_after_seconds: Some(300),
         ..Plan::default()
     });
-    world.run_to("completed at 9000");
+    world.run_to("completed at 10000");
     world.run(280);
     world.canary = failing(0.3);
     world.run_until(|world| {
@@ -394,7 +394,7 @@ fn bake_verdict_survives_a_step_back_from_90_percent() {
     world.run_to("progressing at 5000");
 
     world.shared_failures = |_| 0.0;
-    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
     assert!(
         stored_checkpoint(&world.log.rollout()).services[0]
             .bake

@@ -115,7 +115,7 @@ impl Traffic {
     }
 
     fn finish(mut self, mut run: Run, mut inspect: impl FnMut(&mut Run)) -> Run {
-        while run.log.rollout().state == State::Progressing {
+        while run.log.rollout().state() == State::Progressing {
             assert!(run.moment().minute < 600.0, "{:?}", run.summary());
             run.add(self.interval(&run.log, run.moment()));
             inspect(&mut run);

@@ -184,7 +184,7 @@ impl World {
     /// Formats the rollout's state and share, as in "held at 2500".
     pub(crate) fn stage(&self) -> String {
         let rollout = self.log.rollout();
-        format!("{} at {}", rollout.state, rollout.share())
+        format!("{} at {}", rollout.state(), rollout.share())
     }
 
     pub(crate) fn message(&self) -> String {
@@ -205,7 +205,7 @@ impl World {
     pub(crate) fn signal(&self, name: &str) -> SignalResult {
         let rollout = self.log.rollout();
         let service = stored_checkpoint(&rollout).services.remove(0);
-        let analysis = if rollout.state == State::Completed {
+        let analysis = if rollout.state() == State::Completed {
             service.bake
         } else {
             service.analysis
@@ -234,7 +234,7 @@ impl World {
 
     /// Runs until the rollout is no longer progressing, and returns its stage.
     pub(crate) fn run_to_verdict(&mut self) -> String {
-        self.run_until(|world| world.log.rollout().state != State::Progressing);
+        self.run_until(|world| world.log.rollout().state() != State::Progressing);
         self.stage()
     }
 

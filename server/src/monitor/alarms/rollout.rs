@@ -5,7 +5,7 @@ use std::time::Duration;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::notice::Verb;
 use trimtab_registry::rejection::percent;
-use trimtab_registry::rollout::{Canary, Cause, Rollout, SAFE_SHARE_MAX, State};
+use trimtab_registry::rollout::{Canary, Rollout, SAFE_SHARE_MAX};
 use trimtab_registry::service::Service;
 use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::stored_checkpoint;
@@ -35,7 +35,7 @@ pub(in crate::monitor) fn alarms(
 }
 
 fn held_alarm(rollout: &Rollout, canary: &Canary) -> Option<Alarm> {
-    if rollout.state != State::Held {
+    if !rollout.is_held() {
         return None;
     }
 
@@ -56,8 +56,7 @@ fn check_overdue_alarm(rollout: &Rollout, canary: &Canary, now: Timestamp) -> Op
     let seconds = rollout.plan.check_timeout_seconds;
     let timeout = Duration::from_secs(seconds.into()) + CHECK_GRACE;
     let deadline = rollout.changed_at.saturating_add(timeout);
-    let awaits_check = rollout.state == State::Paused && rollout.finding.cause == Cause::Check;
-    if !awaits_check || now <= deadline {
+    if !rollout.awaits_check() || now <= deadline {
         return None;
     }
 

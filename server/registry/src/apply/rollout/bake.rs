@@ -10,7 +10,7 @@ use crate::model::name::ServiceName;
 use crate::model::outcome::{Outcome, Output};
 use crate::model::rejection::{Invalid, Rejection, RolloutRejection};
 use crate::model::revision::Position;
-use crate::model::rollout::{Canary, Plan, Rollout, State};
+use crate::model::rollout::{Canary, Phase, Plan, Rollout, State, Verdict};
 use crate::model::route::{WHOLE, Weights};
 use crate::model::service::Service;
 use crate::model::state::Registry;
@@ -51,7 +51,7 @@ impl Registry {
             // Only reuse the result of a bake at 100%. Below 100%, the deploy script will switch
             // traffic based on the result, and the instances may have been redeployed since the
             // previous bake passed.
-            let is_final = matches!(previous.state, State::Passed | State::NotAnalyzed)
+            let is_final = matches!(previous.state(), State::Passed | State::NotAnalyzed)
                 && previous.has_all_traffic()
                 && share == WHOLE;
             let covers_request = previous.plan.covers(&plan)
@@ -138,7 +138,7 @@ impl Registry {
         };
 
         let mut bake = Rollout::clone(running);
-        bake.enter(State::TakenOver, operator_finding(reason, change), change);
+        bake.end(Verdict::TakenOver, operator_finding(reason, change), change);
         bake.changed_at = change.at.max(running.changed_at);
         self.store_rollout(at, bake);
     }
@@ -190,13 +190,12 @@ impl Registry {
 /// Creates a bake at the last step of `plan`. Without controls, it ends immediately.
 fn new_bake(at: Position, canary: Canary, plan: Plan, request: &StartRollout) -> Rollout {
     let mut bake = Rollout::new(at, vec![canary], request);
-    bake.step = Some(plan.steps.len() as u32 - 1);
     bake.step_started_at = request.change.at;
-    bake.plan = plan;
-
-    if bake.is_live() {
-        bake.state = State::Progressing;
+    match &mut bake.phase {
+        Phase::Ended(ending) => ending.step = Some(plan.end() - 1),
+        phase => *phase = Phase::Baking,
     }
+    bake.plan = plan;
     bake
 }
 

@@ -76,7 +76,7 @@ impl Registry {
     pub(crate) fn canary_for_view(&self, service: &ServiceName) -> Option<GroupName> {
         let mut rollouts = self.rollouts.for_service(service);
         let analyzed =
-            rollouts.find(|rollout| rollout.is_under_analysis() && rollout.step.is_some())?;
+            rollouts.find(|rollout| rollout.is_under_analysis() && rollout.step().is_some())?;
         Some(analyzed.canary(service)?.group.clone())
     }
 }

@@ -7,7 +7,7 @@ use crate::model::outcome::{Outcome, Output};
 use crate::model::printable::shortened;
 use crate::model::rejection::{Rejection, RolloutRejection};
 use crate::model::revision::{Position, Revision};
-use crate::model::rollout::{Cause, Notification, NotificationKind, Rollout, State};
+use crate::model::rollout::{Notification, NotificationKind, Rollout, State};
 use crate::model::state::Registry;
 use crate::model::timestamp::Timestamp;
 
@@ -41,16 +41,14 @@ impl Registry {
 impl Rollout {
     /// Queues a notification if the transition from `before` calls for one.
     pub(super) fn queue_transition_notification(&mut self, before: Option<&Rollout>) {
-        let kind = match (before, self.state) {
+        let kind = match (before, self.state()) {
             (None, State::NotAnalyzed) => return,
             (None, _) => NotificationKind::Started,
-            (Some(before), _) if self.position() < before.position() => {
-                NotificationKind::SteppedBack
-            }
+            (Some(before), _) if self.step() < before.step() => NotificationKind::SteppedBack,
             (Some(before), _) if self.awaits_operator() && !before.awaits_operator() => {
                 NotificationKind::Paused
             }
-            (Some(before), state) if before.state == state => return,
+            (Some(before), state) if before.state() == state => return,
             (_, State::TakenOver) => NotificationKind::TakenOver,
             (_, State::Held) => NotificationKind::Held,
             (_, State::RolledBack) => NotificationKind::RolledBack,
@@ -67,7 +65,7 @@ impl Rollout {
     ///
     /// Pausing for a check doesn't count, because the deploy job resumes the rollout.
     fn awaits_operator(&self) -> bool {
-        self.state == State::Paused && self.finding.cause != Cause::Check
+        self.is_paused() && !self.awaits_check()
     }
 
     /// Queues a notification, dropping the oldest one if the queue is full.
@@ -85,7 +83,7 @@ impl Rollout {
             revision,
             at,
             kind,
-            share: self.position().map_or(0, |step| self.plan.share(step)),
+            share: self.share(),
             message: shortened(message, MESSAGE_BYTES_MAX),
         });
     }

@@ -12,7 +12,7 @@ use crate::model::notice::{NextStep, Notice, Verb};
 use crate::model::outcome::{Output, RouteUpdate};
 use crate::model::rejection::percent;
 use crate::model::revision::Position;
-use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
+use crate::model::rollout::{Canary, Cause, Finding, Halt, Phase, Rollout, State, Verdict};
 use crate::model::route::format_weights;
 use crate::model::state::Registry;
 
@@ -41,7 +41,7 @@ impl Registry {
         // A deploy that replaces the canary starts at the same revision as the rollback.
         let deploy = self.service(name).and_then(|service| service.deploy());
         let ended = rollout.route_revision.max(rollout.id);
-        rollout.state == State::RolledBack
+        rollout.state() == State::RolledBack
             && self.newest_route_revision([name]) <= ended
             && deploy.is_none_or(|deploy| deploy.started < ended)
     }
@@ -88,12 +88,12 @@ impl Registry {
             warnings.extend(self.unanalyzed_canary_warnings(&rollout));
 
             let has_traffic = |canary: &Canary| self.canary_weight(canary) > 0;
-            let state = if rollout.canaries.iter().any(has_traffic) {
-                State::TakenOver
+            let verdict = if rollout.canaries.iter().any(has_traffic) {
+                Verdict::TakenOver
             } else {
-                State::RolledBack
+                Verdict::RolledBack
             };
-            self.end_rollout(at, rollout, state, finding, change);
+            self.end_rollout(at, rollout, verdict, finding, change);
         }
     }
 
@@ -113,7 +113,7 @@ impl Registry {
         };
 
         let canary = rollout.canary(&target.service);
-        let is_undone = rollout.state == State::Completed
+        let is_undone = rollout.state() == State::Completed
             && canary.is_some_and(|canary| self.is_rolled_back(canary));
         // Avoid duplicate warnings if this command has already updated the rollout.
         if (rollout.is_live() || is_undone) && rollout.revision != at.revision() {
@@ -128,7 +128,7 @@ impl Registry {
         let rollout = self.rollouts.live(&target.service)?;
         let canary = rollout.canary(&target.service)?;
         let is_named = self.targeted_canary(target).is_some();
-        let lost_traffic = rollout.step.is_some() && self.canary_weight(canary) == 0;
+        let lost_traffic = rollout.step().is_some() && self.canary_weight(canary) == 0;
         (is_named || lost_traffic).then(|| Rollout::clone(rollout))
     }
 
@@ -155,9 +155,9 @@ impl Registry {
             // The operator has chosen the weights, even if the shift was a no-op. Don't let the
             // completed rollout override that choice by stepping back.
             let newest = self.rollouts.for_service(&shift.service).next();
-            if let Some(shipped) = newest.filter(|rollout| rollout.can_step_back) {
+            if let Some(shipped) = newest.filter(|rollout| rollout.phase == Phase::Monitoring) {
                 let mut shipped = Rollout::clone(shipped);
-                shipped.can_step_back = false;
+                shipped.stop_monitoring();
                 self.rollouts.store(Arc::new(shipped));
             }
 
@@ -186,8 +186,8 @@ impl Registry {
             warnings.push(format!("this ends the rollout of {}", shift.service).into());
             warnings.extend(self.unanalyzed_canary_warnings(&rollout));
 
-            let state = self.state_after_takeover(&rollout);
-            self.end_rollout(at, rollout, state, finding, &request.change);
+            let verdict = self.verdict_after_takeover(&rollout);
+            self.end_rollout(at, rollout, verdict, finding, &request.change);
         }
     }
 
@@ -254,21 +254,21 @@ impl Registry {
 
             let is_newest = index == 0;
             let is_undone =
-                is_newest && rollout.state == State::Completed && self.is_rolled_back(canary);
+                is_newest && rollout.state() == State::Completed && self.is_rolled_back(canary);
             let uses_control = canary.controls.iter().any(|group| weights.get(group) > 0);
             let mut updated_rollout = Rollout::clone(rollout);
 
             if rollout.is_live() || is_undone {
                 let finding = Finding::new(Cause::Operator, &message);
-                let state = self.state_after_takeover(rollout);
+                let verdict = self.verdict_after_takeover(rollout);
                 updated_rollout.route_revision = at.revision();
                 let final_change = rollout.automatic_change("", change.at);
-                self.end_rollout(at, updated_rollout, state, finding, &final_change);
+                self.end_rollout(at, updated_rollout, verdict, finding, &final_change);
             } else if rollout.is_open() {
                 // Don't tear down a control that is serving traffic again, and don't let a step
                 // back overwrite the new weights.
                 updated_rollout.awaits_teardown &= !uses_control;
-                updated_rollout.can_step_back = false;
+                updated_rollout.stop_monitoring();
                 // Store the rollout without bumping its revision. The monitor recognizes that a
                 // finished rollout has been superseded when the route's revision is newer than the
                 // rollout's.
@@ -284,12 +284,12 @@ impl Registry {
         for rollout in open {
             let mut rollout = Rollout::clone(&rollout);
             rollout.awaits_teardown = false;
-            rollout.can_step_back = false;
+            rollout.stop_monitoring();
 
             if rollout.is_live() {
                 let message = "the registry was restored from a snapshot. Check whether this \
                                rollout should continue";
-                rollout.state = State::Paused;
+                rollout.halt = Some(Halt::Paused);
                 rollout.finding = Finding::new(Cause::Restored, message);
             }
 
@@ -302,23 +302,23 @@ impl Registry {
         &mut self,
         at: Position,
         mut rollout: Rollout,
-        state: State,
+        verdict: Verdict,
         finding: Finding,
         change: &Change,
     ) {
-        rollout.enter(state, finding, change);
+        rollout.end(verdict, finding, change);
         self.store_rollout(at, rollout);
     }
 
-    fn state_after_takeover(&self, rollout: &Rollout) -> State {
+    fn verdict_after_takeover(&self, rollout: &Rollout) -> Verdict {
         if rollout
             .canaries
             .iter()
             .all(|canary| self.is_rolled_back(canary))
         {
-            State::RolledBack
+            Verdict::RolledBack
         } else {
-            State::TakenOver
+            Verdict::TakenOver
         }
     }
 

@@ -18,7 +18,7 @@ use crate::model::outcome::{Outcome, Output, RouteUpdate};
 use crate::model::rejection::{Rejection, RolloutRejection};
 use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::{Position, Revision};
-use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
+use crate::model::rollout::{Canary, Cause, Ending, Finding, Phase, Rollout, State, Verdict};
 use crate::model::route::WHOLE;
 use crate::model::state::Registry;
 use crate::model::timestamp::Timestamp;
@@ -81,7 +81,7 @@ impl Registry {
         let is_included = |new_canary: &NewCanary| {
             newest.canary(&new_canary.service).is_some_and(|canary| {
                 let is_done =
-                    newest.state == State::Completed && self.canary_weight(canary) == WHOLE;
+                    newest.state() == State::Completed && self.canary_weight(canary) == WHOLE;
                 canary.group == new_canary.group && (newest.is_live() || is_done)
             })
         };
@@ -132,7 +132,10 @@ impl Registry {
             // A route can only change once per revision. If rolling back the replaced rollout has
             // already changed the route, the leader takes the first step in a later command.
             Ok(()) if !output.outcome.changes.is_empty() => {}
-            Ok(()) => output.append(self.go_to_step(at, &mut rollout, 0, change)?),
+            Ok(()) => {
+                let phase = rollout.advanced_to(0);
+                output.append(self.go_to_step(at, &mut rollout, 0, phase, change)?);
+            }
         }
 
         // The first step may already have emitted an event for the same service.
@@ -177,7 +180,10 @@ impl Registry {
         // Only count rollouts that are under analysis. A completed rollout can wait weeks for its
         // teardown, and shouldn't keep other services from starting rollouts.
         let live = self.rollouts.open().filter(|rollout| rollout.is_live());
-        let monitored = self.rollouts.open().filter(|rollout| rollout.can_step_back);
+        let monitored = self
+            .rollouts
+            .open()
+            .filter(|rollout| rollout.phase == Phase::Monitoring);
         let (kind, limit) = if live.count() >= LIVE_ROLLOUTS_MAX {
             ("in progress", LIVE_ROLLOUTS_MAX)
         } else if monitored.count() >= MONITORED_ROLLOUTS_MAX {
@@ -328,11 +334,16 @@ impl Rollout {
     pub(super) fn new(at: Position, mut canaries: Vec<Canary>, request: &StartRollout) -> Self {
         canaries.sort_by(|left, right| left.service.cmp(&right.service));
 
-        let (state, finding) = if canaries.iter().all(|canary| canary.controls.is_empty()) {
+        let (phase, finding) = if canaries.iter().all(|canary| canary.controls.is_empty()) {
             let message = "there is no previous release to compare it with or roll back to";
-            (State::NotAnalyzed, Finding::new(Cause::None, message))
+            let ending = Ending {
+                verdict: Verdict::NotAnalyzed,
+                step: None,
+                origin: None,
+            };
+            (Phase::Ended(ending), Finding::new(Cause::None, message))
         } else {
-            (State::Starting, Finding::default())
+            (Phase::Starting, Finding::default())
         };
 
         let change = &request.change;
@@ -345,17 +356,14 @@ impl Rollout {
             reason: change.reason.clone(),
             started_at: change.at,
             changed_at: change.at,
-            state,
+            phase,
+            halt: None,
             finding,
-            step: None,
-            resumed_from: Cause::None,
             route_revision: Revision::default(),
             awaits_teardown: false,
-            can_step_back: false,
-            stepped_back_from: None,
             has_shipped: false,
-            is_service_hold_overridden: false,
-            is_suspicion_overridden: false,
+            steps_back: 0,
+            overruled: Vec::new(),
             step_started_at: Timestamp::UNIX_EPOCH,
             notifications: Vec::new(),
             checkpoint: Bytes::new(),

@@ -4,7 +4,9 @@ use crate::model::command::{Change, MoveRollout};
 use crate::model::outcome::{Output, RouteUpdate};
 use crate::model::rejection::{Rejection, RolloutRejection, percent};
 use crate::model::revision::Position;
-use crate::model::rollout::{Cause, Finding, Move, NotificationKind, Rollout, State};
+use crate::model::rollout::{
+    Cause, Finding, Halt, Move, NotificationKind, Phase, Rollout, Verdict,
+};
 use crate::model::state::Registry;
 use crate::model::text::{Actor, Author, Identity, REASON_BYTES_MAX, Reason};
 use crate::model::timestamp::Timestamp;
@@ -41,7 +43,8 @@ impl Registry {
     ) -> Result<Output<RouteUpdate>, Rejection> {
         let finding = request.finding.clone();
         let change = &rollout.automatic_change(&history_reason(rollout, request), request.at);
-        let is_running = rollout.is_live() && rollout.state != State::Paused;
+        let is_running = rollout.is_live() && !rollout.is_paused();
+        let is_monitoring = rollout.phase == Phase::Monitoring;
 
         let output = match request.to {
             Move::Stay if rollout.is_open() => self.unchanged_output(at),
@@ -53,10 +56,12 @@ impl Registry {
                 rollout.add_notification(kind, &finding.message, at.revision(), request.at);
                 self.unchanged_output(at)
             }
-            Move::Hold if is_running => self.set_state(at, rollout, State::Held, finding, change),
+            Move::Hold if is_running => {
+                self.set_halt(at, rollout, Some(Halt::Held), finding, change)
+            }
             // Holding a completed rollout doesn't change its state. It only updates the finding,
             // and sends a notification if the cause has changed.
-            Move::Hold if rollout.can_step_back => {
+            Move::Hold if is_monitoring => {
                 let before = std::mem::replace(&mut rollout.finding, finding);
                 if before.cause != rollout.finding.cause {
                     let message = &request.finding.message;
@@ -70,49 +75,49 @@ impl Registry {
                 self.unchanged_output(at)
             }
             Move::Continue if is_running => {
-                let state = rollout.running_state();
-                self.set_state(at, rollout, state, Finding::default(), change)
+                self.set_halt(at, rollout, None, Finding::default(), change)
             }
             Move::Pause if is_running => {
-                self.set_state(at, rollout, State::Paused, finding, change)
+                self.set_halt(at, rollout, Some(Halt::Paused), finding, change)
             }
-            Move::Advance if is_running && rollout.is_at_starting_share() => {
-                let state = match finding.cause {
-                    Cause::NoData => State::NotAnalyzed,
-                    _ => State::Passed,
+            Move::Advance if is_running && rollout.phase == Phase::Baking => {
+                let verdict = match finding.cause {
+                    Cause::NoData => Verdict::NotAnalyzed,
+                    _ => Verdict::Passed,
                 };
-                self.set_state(at, rollout, state, finding, change)
+                self.end_bake(at, rollout, verdict, finding, change)
             }
             Move::Advance if is_running => {
                 let step = rollout.next_step();
-                self.raise_share(at, rollout, step, finding, change)?
+                let phase = rollout.advanced_to(step);
+                self.raise_share(at, rollout, step, phase, finding, change)?
             }
             Move::Return if is_running => {
                 let step = rollout.return_target().ok_or(RolloutRejection::Changed)?;
-                let origin = rollout.stepped_back_from;
-                let output = self.raise_share(at, rollout, step, finding, change)?;
-                rollout.stepped_back_from = origin.filter(|origin| *origin > step);
-                output
+                let phase = rollout.returned_to(step);
+                self.raise_share(at, rollout, step, phase, finding, change)?
             }
-            Move::StepBack if rollout.state != State::Paused => {
+            Move::StepBack if !rollout.is_paused() => {
                 let step = self.check_step_back(rollout)?;
-                let output = self.go_to_step(at, rollout, step, change)?;
+                let phase = Phase::SteppedBack(rollout.detour_to(step));
+                let output = self.go_to_step(at, rollout, step, phase, change)?;
                 rollout.finding = finding;
                 output
             }
-            Move::TryRollBack if is_running && rollout.step > Some(0) => {
+            Move::TryRollBack if is_running && rollout.step() > Some(0) => {
                 self.check_roll_back(rollout)?;
 
                 let forced = Change {
                     force: true,
                     ..change.clone()
                 };
-                let output = self.go_to_step(at, rollout, 0, &forced)?;
+                let phase = Phase::OnTrial(rollout.detour_to(0));
+                let output = self.go_to_step(at, rollout, 0, phase, &forced)?;
                 rollout.finding = finding;
                 output
             }
-            Move::Finalize if rollout.can_step_back => {
-                rollout.can_step_back = false;
+            Move::Finalize if is_monitoring => {
+                rollout.stop_monitoring();
                 // If the analysis ended with a problem, leave the teardown to an operator.
                 rollout.awaits_teardown &= finding.cause == Cause::None;
                 self.unchanged_output(at)
@@ -140,19 +145,21 @@ impl Registry {
         at: Position,
         rollout: &mut Rollout,
         step: u32,
+        phase: Phase,
         finding: Finding,
         change: &Change,
     ) -> Result<Output<RouteUpdate>, Rejection> {
         self.check_step(rollout, step)
             .map_err(|finding| RolloutRejection::NotReady(finding.message))?;
 
-        let output = self.go_to_step(at, rollout, step, change)?;
+        let output = self.go_to_step(at, rollout, step, phase, change)?;
         rollout.finding = finding;
 
-        // Only automatically completed rollouts can step back. A manual promotion overrides the
-        // analysis, so it never sets this flag.
-        rollout.can_step_back =
-            rollout.state == State::Completed && self.has_controls_available(rollout);
+        // Only a rollout that completes automatically is monitored, because a manual promotion
+        // overrides the analysis.
+        if !rollout.is_live() && self.has_controls_available(rollout) {
+            rollout.phase = Phase::Monitoring;
+        }
         Ok(output)
     }
 }
@@ -179,7 +186,7 @@ impl Rollout {
 
 /// Returns the reason to record in the history for a move.
 fn history_reason(rollout: &Rollout, request: &MoveRollout) -> String {
-    match (request.to, rollout.step) {
+    match (request.to, rollout.step()) {
         (Move::Advance, None) => "first step".to_owned(),
         (Move::Advance, Some(_)) => {
             format!("the {}% step passed", percent(rollout.share()))

@@ -10,7 +10,7 @@ use crate::model::outcome::{Outcome, Output, RouteUpdate};
 use crate::model::rejection::{Rejection, RolloutRejection, percent};
 use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::{Position, Revision};
-use crate::model::rollout::{Action, Canary, Cause, Finding, Rollout, State};
+use crate::model::rollout::{Action, Canary, Cause, Finding, Halt, Phase, Rollout, State, Verdict};
 use crate::model::route::format_weights;
 use crate::model::state::Registry;
 
@@ -100,13 +100,13 @@ impl Registry {
         request: &UpdateRollout,
     ) -> Result<Output<RouteUpdate>, Rejection> {
         let change = &request.change;
-        match (request.action, rollout.state) {
+        match (request.action, rollout.state()) {
             (Action::Abort, State::RolledBack)
             | (Action::Resume, State::Starting | State::Progressing) => {
                 Ok(self.unchanged_output(at))
             }
             (Action::PromoteAll, State::Completed) if self.is_in_effect(rollout) => {
-                rollout.can_step_back = false;
+                rollout.stop_monitoring();
                 Ok(self.unchanged_output(at))
             }
             (Action::Abort, _) if rollout.is_live() || self.is_in_effect(rollout) => {
@@ -114,24 +114,25 @@ impl Registry {
             }
             (Action::Pause, _) if rollout.is_live() => {
                 let finding = operator_finding("paused", change);
-                Ok(self.set_state(at, rollout, State::Paused, finding, change))
+                Ok(self.set_halt(at, rollout, Some(Halt::Paused), finding, change))
             }
             (Action::Resume, State::Paused) => {
-                if matches!(rollout.finding.cause, Cause::Check | Cause::PauseAt) {
-                    rollout.resumed_from = rollout.finding.cause;
+                if let Phase::Climbing(climb) = &mut rollout.phase
+                    && matches!(rollout.finding.cause, Cause::Check | Cause::PauseAt)
+                {
+                    climb.resumed_from = rollout.finding.cause;
                 }
-                let state = rollout.running_state();
-                Ok(self.set_state(at, rollout, state, Finding::default(), change))
+                Ok(self.set_halt(at, rollout, None, Finding::default(), change))
             }
-            (Action::Promote, _) if rollout.is_live() && rollout.is_at_starting_share() => {
+            (Action::Promote, _) if rollout.phase == Phase::Baking => {
                 let finding = operator_finding("promoted without a verdict", change);
-                Ok(self.set_state(at, rollout, State::Passed, finding, change))
+                Ok(self.end_bake(at, rollout, Verdict::Passed, finding, change))
             }
             (Action::Promote, _) if rollout.is_live() => {
                 self.promote(at, rollout, rollout.next_step(), change)
             }
             (Action::PromoteAll, _) if rollout.is_live() => {
-                self.promote(at, rollout, rollout.plan.steps.len() as u32, change)
+                self.promote(at, rollout, rollout.plan.end(), change)
             }
             _ => Err(wrong_state(rollout, &request.service).into()),
         }
@@ -149,15 +150,18 @@ impl Registry {
 
         // Record that the operator has overridden the analysis finding. Otherwise, the leader would
         // immediately step back again.
-        if rollout.state == State::Held || rollout.stepped_back_from.is_some() {
-            rollout.is_service_hold_overridden |= rollout.finding.cause == Cause::ServiceWorse;
-            rollout.is_suspicion_overridden |= rollout.finding.cause == Cause::CanarySuspected;
+        let cause = rollout.finding.cause;
+        let was_stopped = rollout.is_held() || rollout.phase.detour().is_some();
+        let can_overrule = matches!(cause, Cause::ServiceWorse | Cause::CanarySuspected);
+        if was_stopped && can_overrule && !rollout.overruled.contains(&cause) {
+            rollout.overruled.push(cause);
         }
 
+        let phase = rollout.advanced_to(step);
         let output = self
-            .go_to_step(at, rollout, step, change)
+            .go_to_step(at, rollout, step, phase, change)
             .map_err(without_min_ready)?;
-        if rollout.state == State::Completed {
+        if !rollout.is_live() {
             let verb = format!("promoted from {percent_before}% to 100% without a verdict");
             rollout.finding = operator_finding(&verb, change);
         }
@@ -193,8 +197,7 @@ fn check_group<'a>(
 
 /// Checks the request's `expected_id` and `checked_step` preconditions.
 fn check_conditions(rollout: &Rollout, request: &UpdateRollout) -> Result<(), RolloutRejection> {
-    let awaits_check = rollout.state == State::Paused && rollout.finding.cause == Cause::Check;
-    let is_checked = |step| awaits_check && rollout.step == Some(step);
+    let is_checked = |step| rollout.awaits_check() && rollout.step() == Some(step);
     let is_expected = request.expected_id.is_none_or(|id| id == rollout.id);
     if is_expected && request.checked_step.is_none_or(is_checked) {
         Ok(())
@@ -209,7 +212,7 @@ fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRejection {
         return RolloutRejection::Unknown(rollout.id);
     };
 
-    let next_step = match rollout.state {
+    let next_step = match rollout.state() {
         State::Held => {
             let reason = &rollout.finding.message;
             let purpose = format!(
@@ -218,7 +221,7 @@ fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRejection {
             );
             NextStep::new(purpose, Verb::Promote)
         }
-        State::Completed if rollout.can_step_back => {
+        State::Completed if rollout.phase == Phase::Monitoring => {
             NextStep::new("To keep it from stepping back", Verb::PromoteAll)
         }
         _ => NextStep::new("To see the weights", Verb::Status),
@@ -227,7 +230,7 @@ fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRejection {
     RolloutRejection::WrongState {
         service: service.clone(),
         canary: canary.group.clone(),
-        state: rollout.state.to_string(),
+        state: rollout.state().to_string(),
         next_step: Box::new(next_step.service(service).target(&canary.group)),
     }
 }

@@ -110,6 +110,11 @@ impl Plan {
         self.steps.get(step as usize).copied().unwrap_or(WHOLE)
     }
 
+    /// Returns the index past the last step, where the canaries have all traffic.
+    pub fn end(&self) -> u32 {
+        self.steps.len() as u32
+    }
+
     /// Returns the index of the last step at or below 50%, or 0 if there is none.
     pub fn bake_step(&self) -> u32 {
         let bake = self

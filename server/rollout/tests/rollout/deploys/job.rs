@@ -102,7 +102,7 @@ impl Job {
 }
 
 fn passes(team: &mut Team, id: Revision) -> bool {
-    let state = |team: &Team| Some(team.log.registry.rollouts().get(id)?.state);
+    let state = |team: &Team| Some(team.log.registry.rollouts().get(id)?.state());
     if state(team) == Some(State::Progressing) {
         team.finish_bake();
     }

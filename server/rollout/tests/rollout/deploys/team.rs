@@ -232,7 +232,7 @@ impl Team {
     pub(super) fn finish_bake(&mut self) {
         for _ in 0..2_000 {
             let live = self.log.registry.rollouts().live(self.service().name());
-            if live.is_none_or(|bake| bake.state != State::Progressing) {
+            if live.is_none_or(|bake| bake.state() != State::Progressing) {
                 return;
             }
             self.wait(1);

@@ -83,7 +83,7 @@ fn deploy(service: &Service, seed: u64) -> Outcome {
         }
 
         outcome.overloaded_seconds += finish_bake(&mut run, &mut traffic, service);
-        let state = run.log.rollout().state;
+        let state = run.log.rollout().state();
         if !matches!(state, State::Passed | State::NotAnalyzed) {
             outcome.stopped_at = Some((bake, state));
             go_back(&mut run.log, &mut traffic, size);
@@ -107,7 +107,7 @@ fn finish_bake(run: &mut Run, traffic: &mut Traffic<'_>, service: &Service) -> f
     let fleet_capacity = service.capacity() * service.instances as f64;
 
     let mut overloaded_seconds = 0.0;
-    while run.log.rollout().state == State::Progressing {
+    while run.log.rollout().state() == State::Progressing {
         let at = run.moment();
         assert!(at.minute < deadline, "{service:?} {:?}", run.summary());
         let load = traffic.interval(&run.log, at);

@@ -73,7 +73,7 @@ pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
     loop {
         let at = run.moment();
         let rollout = run.log.rollout();
-        let is_in_progress = rollout.state == State::Progressing && at.minute < 3.0 * MINUTES;
+        let is_in_progress = rollout.state() == State::Progressing && at.minute < 3.0 * MINUTES;
         let has_just_shipped = at
             .shipped_for
             .is_some_and(|minutes| minutes < MINUTES_AFTER_SHIPPING);
