@@ -1,4 +1,4 @@
-//! Panic-free conversion of untrusted protobuf durations.
+//! Panic-free conversion to and from protobuf durations.
 
 use std::time::Duration;
 
@@ -15,9 +15,24 @@ pub fn parse(wire: &prost_types::Duration) -> Option<Duration> {
     Some(Duration::new(seconds, nanos))
 }
 
+/// Converts a duration to protobuf, saturating at `i64::MAX` seconds.
+pub fn to_wire(duration: Duration) -> prost_types::Duration {
+    duration.try_into().unwrap_or(prost_types::Duration {
+        seconds: i64::MAX,
+        nanos: 0,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn to_wire_saturates() {
+        let time = Duration::from_millis(1_500);
+        assert_eq!(parse(&to_wire(time)), Some(time));
+        assert_eq!(to_wire(Duration::MAX).seconds, i64::MAX);
+    }
 
     #[test]
     fn parse_rejects_negative_durations_without_panicking() {

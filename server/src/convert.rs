@@ -3,7 +3,6 @@
 //! Requests are validated and their defaults filled in here, before they become commands in the
 //! log. Validation errors identify the offending field.
 
-mod duration;
 mod frame;
 mod instance;
 mod policy;
@@ -12,7 +11,6 @@ mod route;
 mod rule;
 mod source;
 
-pub(crate) use duration::duration;
 pub(crate) use frame::{FRAME_HEADER_BYTES, append_to_frame, frame};
 pub(crate) use instance::{
     instance, lease_ref, parse_lease_key, parse_new_service, parse_register, parse_set_status,
@@ -26,3 +24,4 @@ pub(crate) use route::{
 pub(crate) use source::{
     origin, parse_allow_source, parse_remove_source, parse_reported_service, parse_synced_instance,
 };
+pub(crate) use trimtab_proto::duration::to_wire as duration;

@@ -2,8 +2,8 @@
 
 use futures_util::future::join_all;
 use trimtab_admin::change::ChangeOptions;
-use trimtab_admin::rollout::{RolloutUpdate, Start};
-use trimtab_proto::v1::{GroupRef, RolloutAction, RolloutState};
+use trimtab_admin::rollout::RolloutUpdate;
+use trimtab_proto::v1::{GroupRef, RolloutAction, RolloutState, StartRolloutRequest};
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::WAIT_TIMEOUT;
 
@@ -13,13 +13,12 @@ async fn route_and_rollout_come_from_the_same_revision() {
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
     let operator = cluster.operator_for(1).with_timeout(WAIT_TIMEOUT);
-    let start = Start {
+    let start = StartRolloutRequest {
         canaries: vec![GroupRef {
             service: "catalog".to_owned(),
             group: "v2".to_owned(),
         }],
-        plan: Default::default(),
-        restart: false,
+        ..StartRolloutRequest::default()
     };
     let abort = RolloutUpdate::new("catalog", RolloutAction::Abort);
     let retry = || ChangeOptions {

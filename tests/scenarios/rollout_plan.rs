@@ -3,8 +3,7 @@
 use serde_json::json;
 use tonic::{Code, Status};
 use trimtab_admin::change::ChangeOptions;
-use trimtab_admin::rollout::{Plan, Start};
-use trimtab_proto::v1::{GroupRef, RolloutPlan};
+use trimtab_proto::v1::{GroupRef, RolloutPlan, StartRolloutRequest};
 use trimtab_tests::cluster::Cluster;
 
 #[tokio::test]
@@ -13,17 +12,13 @@ async fn incomplete_or_ambiguous_plan_rules_are_rejected() {
     let admin = cluster.operator();
     let code_for = async |plan: serde_json::Value| {
         let plan: RolloutPlan = serde_json::from_value(plan).expect("a plan");
-        let start = Start {
+        let start = StartRolloutRequest {
             canaries: vec![GroupRef {
                 service: "catalog".to_owned(),
                 group: "v2".to_owned(),
             }],
-            plan: Plan {
-                thresholds: plan.thresholds,
-                ignore: plan.ignore,
-                ..Plan::default()
-            },
-            ..Start::default()
+            plan: Some(plan),
+            ..StartRolloutRequest::default()
         };
         let result = admin.start_rollout(&start, &ChangeOptions::default()).await;
         Status::from(result.expect_err("rejected")).code()

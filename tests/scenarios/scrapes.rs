@@ -11,11 +11,12 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, Teardown, TeardownTarget};
-use trimtab_admin::rollout::{Plan, Start};
 use trimtab_client::{Client, Registration};
+use trimtab_proto::duration::to_wire;
 use trimtab_proto::v1::rollouts_client::RolloutsClient;
 use trimtab_proto::v1::{
-    AlarmKind, DescribeResponse, GroupRef, InspectMetricsRequest, RolloutState,
+    AlarmKind, DescribeResponse, GroupRef, InspectMetricsRequest, RolloutPlan, RolloutState,
+    StartRolloutRequest,
 };
 use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
@@ -89,26 +90,26 @@ fn clients(cluster: &Cluster) -> (Client, AdminClient) {
 }
 
 /// Returns a plan whose only step is a bake at 50%.
-fn plan(bake_seconds: u64) -> Plan {
-    Plan {
+fn plan(bake_seconds: u64) -> RolloutPlan {
+    RolloutPlan {
         steps_basis_points: vec![5_000],
-        step_time: Some(Duration::from_secs(1)),
-        bake: Some(Duration::from_secs(bake_seconds)),
-        ..Plan::default()
+        step_time: Some(to_wire(Duration::from_secs(1))),
+        bake: Some(to_wire(Duration::from_secs(bake_seconds))),
+        ..RolloutPlan::default()
     }
 }
 
-async fn start(operator: &AdminClient, service: &str, plan: Plan) {
+async fn start(operator: &AdminClient, service: &str, plan: RolloutPlan) {
     let canaries = vec![GroupRef {
         service: service.to_owned(),
         group: "v2".to_owned(),
     }];
     operator
         .start_rollout(
-            &Start {
+            &StartRolloutRequest {
                 canaries,
-                plan,
-                restart: false,
+                plan: Some(plan),
+                ..StartRolloutRequest::default()
             },
             &ChangeOptions::default(),
         )
@@ -228,7 +229,7 @@ async fn traffic_bypassing_the_weights_raises_an_alarm_and_blocks_teardown() {
             instances.push(instance(&client, service, group, path).await);
         }
         // Analysis only continues after a rollout if there's a baseline, which takes 36 s here.
-        let plan = Plan {
+        let plan = RolloutPlan {
             allow_bypass,
             ..plan(40)
         };

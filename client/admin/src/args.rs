@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use trimtab_proto::duration::to_wire;
 use trimtab_proto::v1 as wire;
 
 use crate::percent::Percent;
-use crate::rollout::Plan;
 
 /// The plan flags of `trimtab rollout start`, excluding those that execute a command.
 #[derive(Debug, Args)]
@@ -97,20 +97,21 @@ enum IfNoData {
 
 impl PlanArgs {
     /// Builds a plan from the flags, leaving the deploy job's check options unset.
-    pub fn plan(&self) -> Plan {
+    pub fn plan(&self) -> wire::RolloutPlan {
         let basis_points = |share: &Percent| share.basis_points();
-        Plan {
+        let if_held = match self.if_held {
+            None => wire::IfHeld::Unspecified,
+            Some(IfHeld::Hold) => wire::IfHeld::Hold,
+            Some(IfHeld::Rollback) => wire::IfHeld::Rollback,
+        };
+        wire::RolloutPlan {
             steps_basis_points: self.steps.iter().map(basis_points).collect(),
-            step_time: self.step_time,
-            bake: self.bake,
+            step_time: self.step_time.map(to_wire),
+            bake: self.bake.map(to_wire),
             pause_at_basis_points: self.pause_at.iter().map(basis_points).collect(),
-            if_held: match self.if_held {
-                None => wire::IfHeld::Unspecified,
-                Some(IfHeld::Hold) => wire::IfHeld::Hold,
-                Some(IfHeld::Rollback) => wire::IfHeld::Rollback,
-            },
+            if_held: if_held.into(),
             report_only: self.report_only,
-            teardown_after: self.teardown_after,
+            teardown_after: self.teardown_after.map(to_wire),
             ..self.signals.plan()
         }
     }
@@ -118,18 +119,19 @@ impl PlanArgs {
 
 impl SignalArgs {
     /// Builds a plan with these signal settings and defaults for everything else.
-    pub fn plan(&self) -> Plan {
-        Plan {
+    pub fn plan(&self) -> wire::RolloutPlan {
+        let if_no_data = match self.if_no_data {
+            None => wire::IfNoData::Unspecified,
+            Some(IfNoData::Hold) => wire::IfNoData::Hold,
+            Some(IfNoData::Continue) => wire::IfNoData::Continue,
+        };
+        wire::RolloutPlan {
             thresholds: self.thresholds.clone(),
-            if_no_data: match self.if_no_data {
-                None => wire::IfNoData::Unspecified,
-                Some(IfNoData::Hold) => wire::IfNoData::Hold,
-                Some(IfNoData::Continue) => wire::IfNoData::Continue,
-            },
+            if_no_data: if_no_data.into(),
             queries: self.queries.clone(),
             allow_bypass: self.allow_bypass,
             ignore: self.ignore.clone(),
-            ..Plan::default()
+            ..wire::RolloutPlan::default()
         }
     }
 }

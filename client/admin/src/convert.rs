@@ -108,7 +108,7 @@ pub(crate) fn adjustment_to_wire(
     })
 }
 
-pub(crate) fn duration_to_wire(
+fn duration_to_wire(
     name: &str,
     duration: Option<Duration>,
 ) -> Result<Option<prost_types::Duration>, Error> {

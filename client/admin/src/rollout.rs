@@ -3,8 +3,6 @@
 //! A rollout shifts traffic to new groups in steps, and rolls them back if they fail canary
 //! analysis.
 
-use std::time::Duration;
-
 use trimtab_client::Error;
 use trimtab_client::registry::Retry;
 use trimtab_proto::v1 as wire;
@@ -12,62 +10,7 @@ use trimtab_proto::v1::get_rollout_request::Key;
 
 use crate::AdminClient;
 use crate::change::ChangeOptions;
-use crate::convert::duration_to_wire;
 use crate::stubs::rollouts;
-
-/// A request to start a rollout.
-#[derive(Debug, Clone, PartialEq, Default)]
-pub struct Start {
-    /// The canary group for each of 1 to 64 services.
-    pub canaries: Vec<wire::GroupRef>,
-    /// The steps and options.
-    pub plan: Plan,
-    /// Start again with this plan, instead of joining these canaries' live rollout or bake.
-    pub restart: bool,
-}
-
-/// A rollout's steps and options. Empty and `None` fields use the registry's defaults.
-#[derive(Debug, Clone, PartialEq, Default)]
-pub struct Plan {
-    /// The canary's share at each step, as 1 to 20 ascending values up to 10,000.
-    ///
-    /// At least one step must be 5,000 or less, and the last such step is the bake. Defaults to
-    /// `[100, 500, 2500, 5000, 9000]`.
-    pub steps_basis_points: Vec<u32>,
-    /// Minimum duration of each step before the bake, from 1 second to 24 hours. Steps after the
-    /// bake take twice as long. Defaults to 1 minute.
-    pub step_time: Option<Duration>,
-    /// Minimum bake duration, from 1 second to 24 hours. Defaults to 10 minutes.
-    pub bake: Option<Duration>,
-    /// Steps to pause after, identified by their share in basis points.
-    pub pause_at_basis_points: Vec<u32>,
-    /// Pause after every step passes, with cause [`Check`](wire::RolloutCause::Check).
-    pub pause_for_checks: bool,
-    /// Threshold overrides, which can be parsed from text such as `latency=1.5x` or
-    /// `error-rate=+1%`.
-    pub thresholds: Vec<wire::SignalThreshold>,
-    /// What to do if a step doesn't pass in time. By default, the rollout is held.
-    pub if_held: wire::IfHeld,
-    /// What to do if callers report too little traffic. By default, the rollout is held.
-    pub if_no_data: wire::IfNoData,
-    /// Hold the rollout instead of rolling it back.
-    pub report_only: bool,
-    /// Names of PromQL queries defined in the `trimtab serve --queries` file.
-    pub queries: Vec<String>,
-    /// Whether the service may receive traffic that bypasses the weights.
-    pub allow_bypass: bool,
-    /// Signals to ignore, either entirely (`latency`) or for one method
-    /// (`success-rate:GET /items`).
-    pub ignore: Vec<wire::IgnoreRule>,
-    /// Timeout for a deploy job's check, from 1 second to 24 hours. Defaults to 5 minutes.
-    pub check_timeout: Option<Duration>,
-    /// Tear down the controls this long after the rollout completes, from 1 second to 30 days.
-    pub teardown_after: Option<Duration>,
-    /// Start at the canary's current share and never go above it.
-    ///
-    /// Only the signal settings, `bake` and `report_only` apply to a bake.
-    pub is_bake: bool,
-}
 
 /// A request to pause, resume, promote or abort a service's latest rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,7 +42,8 @@ pub enum RolloutKey {
 impl AdminClient {
     /// Starts a rollout, or joins one already in progress for the same canaries.
     ///
-    /// The registry runs the rollout, so it continues if this process exits.
+    /// The registry runs the rollout, so it continues if this process exits. `options` replaces
+    /// `request.options`.
     ///
     /// # Errors
     /// In addition to the [common errors](AdminClient#errors):
@@ -110,16 +54,13 @@ impl AdminClient {
     ///   service has another rollout in progress.
     pub async fn start_rollout(
         &self,
-        start: &Start,
+        request: &wire::StartRolloutRequest,
         options: &ChangeOptions,
     ) -> Result<wire::StartRolloutResponse, Error> {
-        let plan = start.plan.to_wire()?;
         self.change("StartRollout", options, |channel, options| {
             let request = wire::StartRolloutRequest {
-                canaries: start.canaries.clone(),
-                plan: Some(plan.clone()),
-                restart: start.restart,
                 options: Some(options),
+                ..request.clone()
             };
             async move { rollouts(channel).start_rollout(request).await }
         })
@@ -237,30 +178,6 @@ impl AdminClient {
             async move { rollouts(channel).list_rollouts(request).await }
         })
         .await
-    }
-}
-
-// === impl Plan ===
-
-impl Plan {
-    fn to_wire(&self) -> Result<wire::RolloutPlan, Error> {
-        Ok(wire::RolloutPlan {
-            steps_basis_points: self.steps_basis_points.clone(),
-            step_time: duration_to_wire("step_time", self.step_time)?,
-            bake: duration_to_wire("bake", self.bake)?,
-            pause_at_basis_points: self.pause_at_basis_points.clone(),
-            pause_for_checks: self.pause_for_checks,
-            thresholds: self.thresholds.clone(),
-            if_held: self.if_held.into(),
-            if_no_data: self.if_no_data.into(),
-            report_only: self.report_only,
-            queries: self.queries.clone(),
-            allow_bypass: self.allow_bypass,
-            ignore: self.ignore.clone(),
-            check_timeout: duration_to_wire("check_timeout", self.check_timeout)?,
-            teardown_after: duration_to_wire("teardown_after", self.teardown_after)?,
-            is_bake: self.is_bake,
-        })
     }
 }
 

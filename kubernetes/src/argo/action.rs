@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use trimtab_admin::rollout::Plan;
+use trimtab_proto::v1::RolloutPlan;
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Action {
-    Start(Box<Plan>),
+    Start(Box<RolloutPlan>),
     /// Promotes the rollout with this ID to 100% of traffic.
     Promote(u64),
     /// Pauses the rollout with this ID.

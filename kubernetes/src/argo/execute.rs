@@ -6,9 +6,9 @@ use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget, Teardown, TeardownTarget};
-use trimtab_admin::rollout::{Plan, RolloutUpdate, Start};
+use trimtab_admin::rollout::RolloutUpdate;
 use trimtab_client::Error;
-use trimtab_proto::v1::{GroupRef, GroupState, RolloutAction};
+use trimtab_proto::v1::{GroupRef, GroupState, RolloutAction, RolloutPlan, StartRolloutRequest};
 
 use crate::apiserver::describe;
 use crate::argo::Controller;
@@ -100,15 +100,15 @@ impl Controller {
     }
 
     /// Starts a rollout with the new release as its canary.
-    async fn start_rollout(&self, releases: &Releases, plan: &Plan) -> Result<(), Error> {
+    async fn start_rollout(&self, releases: &Releases, plan: &RolloutPlan) -> Result<(), Error> {
         let canary = GroupRef {
             service: releases.service.clone(),
             group: releases.new.group.clone(),
         };
-        let start = Start {
+        let start = StartRolloutRequest {
             canaries: vec![canary],
-            plan: plan.clone(),
-            restart: false,
+            plan: Some(plan.clone()),
+            ..StartRolloutRequest::default()
         };
 
         // Two controllers can briefly be active at once. Deriving the request ID from Argo's pause

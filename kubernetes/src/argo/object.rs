@@ -7,7 +7,8 @@ use kube::core::{ApiResource, GroupVersionKind, Object};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use trimtab_admin::args::PlanArgs;
-use trimtab_admin::rollout::Plan;
+use trimtab_proto::duration::to_wire;
+use trimtab_proto::v1::RolloutPlan;
 
 use crate::apiserver::events::Event;
 
@@ -84,12 +85,12 @@ impl Spec {
     }
 
     /// Parses the annotation into a plan.
-    pub(super) fn plan(&self, annotation: &str) -> Result<Plan, PlanError> {
+    pub(super) fn plan(&self, annotation: &str) -> Result<RolloutPlan, PlanError> {
         let args = shlex::split(annotation).ok_or(PlanError::UnclosedQuote)?;
         let flags = Flags::try_parse_from(args)?;
 
         let mut plan = flags.plan.plan();
-        plan.teardown_after.get_or_insert(TEARDOWN_AFTER);
+        plan.teardown_after.get_or_insert(to_wire(TEARDOWN_AFTER));
         // Allow traffic that bypasses the weights if the Rollout has a `stableService`. That
         // Kubernetes Service keeps sending traffic to the old release until Argo resumes.
         plan.allow_bypass |= self.strategy["canary"]["stableService"].is_string();

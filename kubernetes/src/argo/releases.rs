@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kube::ResourceExt;
-use trimtab_admin::rollout::Plan;
 use trimtab_proto::pod_metadata::TEMPLATE_KEY;
-use trimtab_proto::v1::{Instance, InstanceOrigin, InstanceStatus};
+use trimtab_proto::v1::{Instance, InstanceOrigin, InstanceStatus, RolloutPlan};
 
 use crate::apiserver::events::Event;
 use crate::argo::object::{ANNOTATION, ArgoRollout, PlanError};
@@ -30,7 +29,7 @@ pub(super) struct Releases {
     /// Identifies Argo's current pause, if Argo is waiting for a verdict. The Trimtab rollout
     /// started for this pause stores the same string as its `reason`, so the two can be matched.
     pub(super) pause: Option<String>,
-    pub(super) plan: Result<Plan, PlanError>,
+    pub(super) plan: Result<RolloutPlan, PlanError>,
 }
 
 /// The Pods created from one template.

@@ -244,7 +244,11 @@ fn decide_finish(argo: &Releases, service: &ServiceState) -> Next {
         return Err(events::unproven(argo));
     }
 
-    let planned_delay = argo.plan.as_ref().ok().and_then(|plan| plan.teardown_after);
+    let planned_delay = argo
+        .plan
+        .as_ref()
+        .ok()
+        .and_then(|plan| plan.teardown_after());
     let delay = planned_delay.unwrap_or(TEARDOWN_AFTER);
     if service.route_age < delay {
         return Err(events::switched_manually(argo, service, delay));

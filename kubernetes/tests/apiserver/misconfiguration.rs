@@ -2,11 +2,12 @@
 
 use serde_json::json;
 use trimtab_admin::change::ChangeOptions;
-use trimtab_admin::rollout::{RolloutKey, Start};
+use trimtab_admin::rollout::RolloutKey;
 use trimtab_proto::v1::routing_client::RoutingClient;
 use trimtab_proto::v1::service_shift::Target;
 use trimtab_proto::v1::{
-    self, GroupRef, HistoryRequest, ServiceShift, ShiftRequest, TeardownRequest,
+    self, GroupRef, HistoryRequest, ServiceShift, ShiftRequest, StartRolloutRequest,
+    TeardownRequest,
 };
 
 use crate::control_plane::ControlPlane;
@@ -180,9 +181,9 @@ pub(crate) async fn teardown_can_be_undone_and_crash_loop_is_reported(plane: &Co
     let operator = fixture.registry.operator();
     let started = operator
         .start_rollout(
-            &Start {
+            &StartRolloutRequest {
                 canaries,
-                ..Start::default()
+                ..StartRolloutRequest::default()
             },
             &ChangeOptions::default(),
         )

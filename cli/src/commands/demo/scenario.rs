@@ -8,8 +8,12 @@ use tokio::time::{Instant, sleep};
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo};
 use trimtab_admin::percent::TOTAL_BASIS_POINTS;
-use trimtab_admin::rollout::{Plan, RolloutKey, Start};
-use trimtab_proto::v1::{ActionKind, GroupRef, IgnoreRule, Rollout, RolloutState, SignalVerdict};
+use trimtab_admin::rollout::RolloutKey;
+use trimtab_proto::duration::to_wire;
+use trimtab_proto::v1::{
+    ActionKind, GroupRef, IgnoreRule, Rollout, RolloutPlan, RolloutState, SignalVerdict,
+    StartRolloutRequest,
+};
 
 use super::processes::Processes;
 use super::requests::{Requests, SharedRequests};
@@ -195,27 +199,27 @@ impl Scenario<'_> {
 
     /// Rolls out a frontend release, with steps shortened from minutes to seconds.
     async fn roll_out(&self, group: &str) -> Result<Rollout, CliError> {
-        let start = Start {
+        let start = StartRolloutRequest {
             canaries: vec![GroupRef {
                 service: FRONTEND.to_owned(),
                 group: group.to_owned(),
             }],
-            plan: Plan {
+            plan: Some(RolloutPlan {
                 steps_basis_points: vec![
                     TOTAL_BASIS_POINTS / 10,
                     TOTAL_BASIS_POINTS / 4,
                     TOTAL_BASIS_POINTS / 2,
                 ],
-                step_time: Some(self.pause),
-                bake: Some(BAKE),
+                step_time: Some(to_wire(self.pause)),
+                bake: Some(to_wire(BAKE)),
                 // Latency is noisy because all processes share one machine, and the noise could
                 // roll back a good release. Ignore the signals that depend on latency.
                 ignore: ["latency", "in-flight", "service"]
                     .map(IgnoreRule::new)
                     .into(),
-                ..Plan::default()
-            },
-            restart: false,
+                ..RolloutPlan::default()
+            }),
+            ..StartRolloutRequest::default()
         };
 
         let admin = self.admin()?;

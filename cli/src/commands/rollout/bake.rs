@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use trimtab_admin::args::SignalArgs;
-use trimtab_admin::rollout::{Plan, Start};
-use trimtab_proto::v1::{GroupRef, StartRolloutResponse};
+use trimtab_proto::duration::to_wire;
+use trimtab_proto::v1::{GroupRef, RolloutPlan, StartRolloutRequest, StartRolloutResponse};
 
 use super::{screen, wait};
 use crate::args::{RecordArgs, positive_duration};
@@ -59,18 +59,19 @@ pub(crate) struct BakeArgs {
 }
 
 pub(crate) async fn run(args: &BakeArgs, context: &Context) -> Result<(), CliError> {
-    let start = Start {
+    let start = StartRolloutRequest {
         canaries: vec![GroupRef {
             service: args.service.clone(),
             group: args.group.clone(),
         }],
-        plan: Plan {
+        plan: Some(RolloutPlan {
             is_bake: true,
-            bake: args.time,
+            bake: args.time.map(to_wire),
             report_only: args.report_only,
             ..args.signals.plan()
-        },
+        }),
         restart: args.restart,
+        options: None,
     };
 
     loop {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::Args;
 use trimtab_admin::args::PlanArgs;
 use trimtab_admin::change::ChangeOptions;
-use trimtab_admin::rollout::{Plan, Start};
-use trimtab_proto::v1::{GroupRef, Rollout};
+use trimtab_proto::duration::to_wire;
+use trimtab_proto::v1::{GroupRef, Rollout, RolloutPlan, StartRolloutRequest};
 
 use super::check::CheckArgs;
 use super::{confirmation, screen, wait};
@@ -134,7 +134,7 @@ fn joined_note(rollout: &Rollout) -> String {
 }
 
 impl StartArgs {
-    fn to_request(&self) -> Result<Start, CliError> {
+    fn to_request(&self) -> Result<StartRolloutRequest, CliError> {
         let canaries = service_groups(&self.targets)?
             .into_iter()
             .map(|(service, group)| GroupRef {
@@ -142,14 +142,15 @@ impl StartArgs {
                 group: group.to_owned(),
             })
             .collect();
-        Ok(Start {
+        Ok(StartRolloutRequest {
             canaries,
-            plan: Plan {
+            plan: Some(RolloutPlan {
                 pause_for_checks: self.check.is_set(),
-                check_timeout: self.check_timeout,
+                check_timeout: self.check_timeout.map(to_wire),
                 ..self.plan.plan()
-            },
+            }),
             restart: self.restart,
+            options: None,
         })
     }
 }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use serde_json::json;
-use trimtab_admin::rollout::Plan;
 use trimtab_proto::v1::{
     Alarm, Deploy, GroupStatus, GroupWeight, Instance, InstanceDetail, InstanceOrigin,
     InstanceStatus, Rollout, RolloutPlan, RolloutTarget, Route, RouteChange,
@@ -73,7 +72,7 @@ fn at(percent: u32) -> Case {
         is_paused_by_user: false,
         is_finishing: false,
         pause: Some(PAUSE.to_owned()),
-        plan: Ok(Plan::default()),
+        plan: Ok(RolloutPlan::default()),
     };
     Case { argo, service }
 }
@@ -315,7 +314,7 @@ fn annotation_accepts_only_plan_flags() {
         .unwrap();
     assert_eq!(plan.ignore[0].scope, "GET /old");
     assert_eq!(
-        (plan.allow_bypass, plan.teardown_after),
+        (plan.allow_bypass, plan.teardown_after()),
         (true, Some(TEARDOWN_AFTER))
     );
     for wrong in ["--check ./run", "--help", "--bake soon", "cart=v1", "'"] {
