@@ -1,9 +1,7 @@
-//! The compact syntax of `--threshold` and `--ignore`.
+//! Parses `--threshold` and `--ignore`, as written in CLI flags and Kubernetes annotations.
 //!
-//! Replicas also store plans in this syntax, so it can be extended but not changed. Parsing only
-//! checks the syntax: the registry validates signal names and ranges.
+//! Parsing only checks the syntax: the registry validates signal names and ranges.
 
-use std::fmt;
 use std::str::FromStr;
 
 use crate::v1::signal_threshold::Limit;
@@ -49,19 +47,6 @@ fn parse_limit(text: &str) -> Option<Limit> {
     }
 }
 
-impl fmt::Display for SignalThreshold {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.signal)?;
-        match self.limit {
-            Some(Limit::Ratio(ratio)) => write!(f, "={ratio}x"),
-            Some(Limit::MarginPercent(percent)) => write!(f, "=+{percent}%"),
-            Some(Limit::MarginMs(millis)) => write!(f, "=+{millis}ms"),
-            Some(Limit::Margin(margin)) => write!(f, "=+{margin}"),
-            None => Ok(()),
-        }
-    }
-}
-
 impl IgnoreRule {
     /// Creates a rule that ignores a whole signal.
     pub fn new(signal: impl Into<String>) -> Self {
@@ -85,15 +70,6 @@ impl FromStr for IgnoreRule {
                 signal: signal.to_owned(),
                 scope: scope.to_owned(),
             }),
-        }
-    }
-}
-
-impl fmt::Display for IgnoreRule {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.scope.as_str() {
-            "" => f.write_str(&self.signal),
-            scope => write!(f, "{}:{scope}", self.signal),
         }
     }
 }

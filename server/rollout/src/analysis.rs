@@ -398,7 +398,7 @@ impl Analysis {
             }
         }
         // Idle intervals count too if the plan doesn't require traffic.
-        if plan.if_no_data == IfNoData::Continue || plan.ignore.iter().any(|name| name == TRAFFIC) {
+        if plan.if_no_data == IfNoData::Continue || plan.ignores(TRAFFIC) {
             added_intervals = 1;
         }
 

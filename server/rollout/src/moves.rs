@@ -521,7 +521,7 @@ impl Inputs<'_> {
     /// thresholds whether or not an excess would be significant.
     fn has_recovered(&self) -> bool {
         let ignores_baseline = self.rollout.overruled.contains(&Cause::ServiceWorse)
-            || self.rollout.plan.ignore.iter().any(|name| name == SERVICE);
+            || self.rollout.plan.ignores(SERVICE);
         self.incidents.healthy_intervals >= SETTLING
             && (ignores_baseline || !self.has_degraded_canary())
     }

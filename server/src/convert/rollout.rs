@@ -1,15 +1,16 @@
 //! Converts rollout requests and plans.
 
-use std::fmt::Display;
-use std::str::FromStr;
 use std::time::Duration;
 
 use trimtab_proto::v1;
+use trimtab_proto::v1::signal_threshold::Limit;
 use trimtab_registry::command::{NewCanary, StartRollout, UpdateRollout};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::revision::Revision;
-use trimtab_registry::rollout::{Action, IfHeld, IfNoData, Plan, State};
+use trimtab_registry::rollout::{
+    Action, IfHeld, IfNoData, IgnoreRule, LimitKind, Plan, SignalThreshold, State,
+};
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::text::Identity;
 use trimtab_registry::timestamp::Timestamp;
@@ -100,6 +101,7 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         steps = default.steps;
     }
 
+    let thresholds = wire.thresholds.into_iter().map(parse_threshold);
     let plan = Plan {
         is_bake: wire.is_bake,
         steps,
@@ -107,13 +109,13 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         bake_seconds: parse_seconds("bake", wire.bake)?.unwrap_or(default.bake_seconds),
         pause_at: wire.pause_at_basis_points,
         pause_for_checks: wire.pause_for_checks,
-        thresholds: encode_rules("threshold", &wire.thresholds)?,
+        thresholds: thresholds.collect::<Result<_, _>>()?,
         if_held,
         if_no_data,
         report_only: wire.report_only,
         queries: sorted_and_unique(wire.queries),
         allow_bypass: wire.allow_bypass,
-        ignore: sorted_and_unique(encode_rules("ignore", &wire.ignore)?),
+        ignore: sorted_and_unique(wire.ignore.into_iter().map(parse_ignore_rule).collect()),
         check_timeout_seconds: parse_seconds("check_timeout", wire.check_timeout)?
             .unwrap_or(default.check_timeout_seconds),
         teardown_after_seconds: parse_seconds("teardown_after", wire.teardown_after)?,
@@ -124,34 +126,32 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
     Ok(plan)
 }
 
-/// Converts rules to their stored form, rejecting any that wouldn't decode to the same rule.
-fn encode_rules<T>(field: &str, rules: &[T]) -> Result<Vec<String>, Invalid>
-where
-    T: Display + FromStr + PartialEq,
-{
-    let encode = |rule: &T| {
-        let text = rule.to_string();
-        if text.parse::<T>().is_ok_and(|decoded| decoded == *rule) {
-            Ok(text)
-        } else {
-            Err(Invalid::new(
-                field,
-                text,
-                "must have a valid value in every required field",
-            ))
+fn parse_threshold(wire: v1::SignalThreshold) -> Result<SignalThreshold, Invalid> {
+    let (kind, limit) = match wire.limit {
+        Some(Limit::Ratio(ratio)) => (LimitKind::Ratio, ratio),
+        Some(Limit::MarginPercent(margin)) => (LimitKind::MarginPercent, margin),
+        Some(Limit::MarginMs(margin)) => (LimitKind::MarginMs, margin),
+        Some(Limit::Margin(margin)) => (LimitKind::Margin, margin),
+        None => {
+            return Err(Invalid::new(
+                "threshold",
+                wire.signal,
+                "must have a ratio or a margin",
+            ));
         }
     };
-    rules.iter().map(encode).collect()
+    SignalThreshold::new(wire.signal, kind, limit)
 }
 
-/// Parses stored rules. Parsing can't fail, because [`encode_rules`] only stores rules that
-/// round-trip.
-fn decode_rules<T: FromStr>(stored: &[String]) -> Vec<T> {
-    stored.iter().filter_map(|text| text.parse().ok()).collect()
+fn parse_ignore_rule(wire: v1::IgnoreRule) -> IgnoreRule {
+    IgnoreRule {
+        signal: wire.signal,
+        scope: Some(wire.scope).filter(|scope| !scope.is_empty()),
+    }
 }
 
 /// Normalizes a list, so that plans with the same entries are equal.
-fn sorted_and_unique(mut entries: Vec<String>) -> Vec<String> {
+fn sorted_and_unique<T: Ord>(mut entries: Vec<T>) -> Vec<T> {
     entries.sort_unstable();
     entries.dedup();
     entries
@@ -213,16 +213,37 @@ pub(crate) fn rollout_plan(plan: &Plan) -> v1::RolloutPlan {
         bake: Some(time(plan.bake_seconds)),
         pause_at_basis_points: plan.pause_at.clone(),
         pause_for_checks: plan.pause_for_checks,
-        thresholds: decode_rules(&plan.thresholds),
+        thresholds: plan.thresholds.iter().map(signal_threshold).collect(),
         if_held: if_held.into(),
         if_no_data: if_no_data.into(),
         report_only: plan.report_only,
         queries: plan.queries.clone(),
         allow_bypass: plan.allow_bypass,
-        ignore: decode_rules(&plan.ignore),
+        ignore: plan.ignore.iter().map(ignore_rule).collect(),
         check_timeout: Some(time(plan.check_timeout_seconds)),
         teardown_after: plan.teardown_after_seconds.map(time),
         is_bake: plan.is_bake,
+    }
+}
+
+fn signal_threshold(threshold: &SignalThreshold) -> v1::SignalThreshold {
+    let value = threshold.limit.get();
+    let limit = match threshold.kind {
+        LimitKind::Ratio => Limit::Ratio(value),
+        LimitKind::MarginPercent => Limit::MarginPercent(value),
+        LimitKind::MarginMs => Limit::MarginMs(value),
+        LimitKind::Margin => Limit::Margin(value),
+    };
+    v1::SignalThreshold {
+        signal: threshold.signal.clone(),
+        limit: Some(limit),
+    }
+}
+
+fn ignore_rule(rule: &IgnoreRule) -> v1::IgnoreRule {
+    v1::IgnoreRule {
+        signal: rule.signal.clone(),
+        scope: rule.scope.clone().unwrap_or_default(),
     }
 }
 

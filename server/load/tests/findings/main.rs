@@ -77,7 +77,7 @@ fn plan_that_accepts_a_slower_release_does_not_hide_a_later_slowdown() {
         ..HEALTHY
     };
     let mut service = with_share(20.0, 25, accepted, 0);
-    service.bake_with_threshold("latency=20x");
+    service.bake_with_latency_ratio(20.0);
     service.run(5 * MINUTE);
 
     service.shift(100);

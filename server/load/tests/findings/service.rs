@@ -16,7 +16,7 @@ use trimtab_registry::command::{
 use trimtab_registry::instance::{DeclaredStatus, InstanceSpec};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::revision::Position;
-use trimtab_registry::rollout::{Action, Plan};
+use trimtab_registry::rollout::{Action, LimitKind, Plan, SignalThreshold};
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
@@ -136,14 +136,14 @@ impl Service {
     }
 
     /// Starts a bake of v2 and promotes it, since nothing here analyzes it.
-    pub(crate) fn bake_with_threshold(&mut self, threshold: &str) {
+    pub(crate) fn bake_with_latency_ratio(&mut self, ratio: f64) {
         let canary = NewCanary {
             service: self.name.clone(),
             group: group("v2"),
         };
         let plan = Plan {
             is_bake: true,
-            thresholds: vec![threshold.to_owned()],
+            thresholds: vec![SignalThreshold::new("latency", LimitKind::Ratio, ratio).unwrap()],
             ..Plan::default()
         };
         self.apply(&Command::StartRollout(StartRollout {

@@ -3,16 +3,19 @@
 use prost::bytes::Bytes;
 
 use super::{
-    DecodeError, Field, Message, Wire, enumeration, message, oneof, required_message, unknown,
+    DecodeError, Field, Message, Wire, enumeration, message, oneof, required_message, scalar,
+    unknown,
 };
 use crate::model::command::{
     Change, ConfirmNotification, MoveRollout, NewCanary, StartRollout, UpdateRollout,
 };
 use crate::model::rollout::{
-    Action, Canary, Cause, Climb, Detour, Ending, Exit, Finding, Halt, IfHeld, IfNoData, Move,
-    Notification, NotificationKind, Phase, Plan, Restart, Rollout, Verdict,
+    Action, Canary, Cause, Climb, Detour, Ending, Exit, Finding, Halt, IfHeld, IfNoData,
+    IgnoreRule, Limit, LimitKind, Move, Notification, NotificationKind, Phase, Plan, Restart,
+    Rollout, SignalThreshold, Verdict,
 };
 use crate::model::text::Author;
+use crate::model::validation_error::Invalid;
 
 message!(StartRollout {
     1 canaries: Vec<Wire<NewCanary>> = [message, repeated],
@@ -183,16 +186,38 @@ message!(Plan {
     3 bake_seconds: u32 = [uint32],
     4 pause_at: Vec<u32> = [uint32, repeated],
     5 pause_for_checks: bool = [bool],
-    6 thresholds: Vec<String> = [string, repeated],
     7 if_held: u32 = [uint32],
     8 if_no_data: u32 = [uint32],
     9 report_only: bool = [bool],
-    10 ignore: Vec<String> = [string, repeated],
     11 teardown_after_seconds: Option<u32> = [uint32, optional],
     12 check_timeout_seconds: u32 = [uint32],
     14 allow_bypass: bool = [bool],
     15 queries: Vec<String> = [string, repeated],
     16 is_bake: bool = [bool],
+    17 thresholds: Vec<Wire<SignalThreshold>> = [message, repeated],
+    18 ignore: Vec<Wire<IgnoreRule>> = [message, repeated],
+});
+
+message!(SignalThreshold {
+    1 signal: String = [string],
+    2 kind: u32 = [uint32],
+    3 limit: f64 = [double],
+});
+
+enumeration!(LimitKind {
+    0 Ratio,
+    1 MarginPercent,
+    2 MarginMs,
+    3 Margin,
+});
+
+scalar! {
+    f64 { Limit: |limit| limit.get(), Self::new; }
+}
+
+message!(IgnoreRule {
+    1 signal: String = [string],
+    2 scope: Option<String> = [string, optional],
 });
 
 enumeration!(IfHeld {

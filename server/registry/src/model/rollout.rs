@@ -8,6 +8,7 @@ mod notification;
 mod phase;
 mod plan;
 mod restart;
+mod signal_options;
 
 use std::fmt;
 
@@ -23,6 +24,7 @@ pub use notification::{Notification, NotificationKind};
 pub use phase::{Climb, Detour, Ending, Halt, Phase, State, Verdict};
 pub use plan::{IfHeld, IfNoData, Plan};
 pub use restart::{Exit, Restart};
+pub use signal_options::{IgnoreRule, Limit, LimitKind, SignalThreshold};
 
 /// Maximum canary share, in basis points, while there are no load reports or the control is too
 /// small to absorb a rollback.

@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use trimtab_registry::command::{Adjustment, Command, ExpireLeases, Expiry, SyncInstances, Target};
 use trimtab_registry::instance::DeclaredStatus;
 use trimtab_registry::revision::Revision;
-use trimtab_registry::rollout::{Action, Move};
+use trimtab_registry::rollout::{Action, IgnoreRule, LimitKind, Move, SignalThreshold};
 use trimtab_registry::timestamp::Timestamp;
 
 use crate::properties::round_trip;
-use crate::rollout::{start, update_rollout};
+use crate::rollout::{start, start_request, update_rollout};
 use crate::rules::all_rule_kinds;
 use crate::snapshot::{encode, full_world};
 use crate::sources::{allow, lost, ready, remove_source, set};
@@ -73,7 +73,24 @@ fn commands() -> Vec<Command> {
         }),
         allow("catalog", "prod/shop", true, forced()),
         remove_source("prod", forced()),
+        start_with_signal_options(),
     ]
+}
+
+fn start_with_signal_options() -> Command {
+    let threshold = |signal, kind, limit| SignalThreshold::new(signal, kind, limit).unwrap();
+    let mut request = start_request(&[("catalog", "v2")]);
+    request.plan.thresholds = vec![
+        threshold("latency", LimitKind::Ratio, 1.5),
+        threshold("error-rate", LimitKind::MarginPercent, 0.1),
+        threshold("latency", LimitKind::MarginMs, 20.0),
+        threshold("in-flight", LimitKind::Margin, 0.0),
+    ];
+    request.plan.ignore = vec![
+        IgnoreRule::new("cpu"),
+        IgnoreRule::scoped("success-rate", "GET /items"),
+    ];
+    Command::StartRollout(request)
 }
 
 #[test]

@@ -1,11 +1,12 @@
-//! Parses `--threshold` and `--ignore`.
+//! Validates and applies a plan's `--threshold` and `--ignore` options.
+
+use std::fmt::Display;
 
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::requests::method;
-use trimtab_proto::v1::signal_threshold::Limit;
-use trimtab_proto::v1::{IgnoreRule, MetricUnit, SignalThreshold};
+use trimtab_proto::v1::MetricUnit;
 use trimtab_registry::rejection::Invalid;
-use trimtab_registry::rollout::Plan;
+use trimtab_registry::rollout::{IgnoreRule, LimitKind, Plan, SignalThreshold};
 
 use super::{ERROR_RATE, QUERIES, RESPONSE_SIZE, RESPONSES, SIGNALS, SUCCESS_RATE, Signal, Source};
 use crate::settings::Settings;
@@ -31,9 +32,11 @@ struct MarginUnit {
 /// Returns an error if there are too many entries, or if one has an unknown signal or invalid
 /// value.
 pub fn check_options(plan: &Plan) -> Result<(), Invalid> {
-    for (field, entries) in [("threshold", &plan.thresholds), ("ignore", &plan.ignore)] {
-        if entries.len() > OPTIONS_MAX {
-            let count = entries.len();
+    for (field, count) in [
+        ("threshold", plan.thresholds.len()),
+        ("ignore", plan.ignore.len()),
+    ] {
+        if count > OPTIONS_MAX {
             let rule = format!("must have at most {OPTIONS_MAX} entries");
             return Err(Invalid::new(field, format_args!("{count} entries"), rule));
         }
@@ -49,17 +52,14 @@ pub fn check_options(plan: &Plan) -> Result<(), Invalid> {
 }
 
 /// Validates the signal and limit of a `--threshold`, such as `latency=2x`.
-fn check_threshold(entry: &str) -> Result<(), Invalid> {
-    let parsed = entry
-        .parse::<SignalThreshold>()
-        .map_err(|error| Invalid::new("threshold", entry, error.to_string()))?;
-    let name = parsed.signal.as_str();
+fn check_threshold(entry: &SignalThreshold) -> Result<(), Invalid> {
+    let name = entry.signal.as_str();
     let signal = find_signal("threshold", entry, name, |signal| {
         signal.threshold.is_some()
     })?;
 
     if signal
-        .apply_limit(Threshold::new(1.0, 0.0), parsed.limit)
+        .apply_limit(Threshold::new(1.0, 0.0), entry)
         .is_none()
     {
         let rule = format!(
@@ -73,16 +73,12 @@ fn check_threshold(entry: &str) -> Result<(), Invalid> {
 }
 
 /// Validates the signal and scope of an `--ignore`, such as `success-rate:GET /items/*`.
-fn check_ignore(entry: &str) -> Result<(), Invalid> {
-    let parsed = entry
-        .parse::<IgnoreRule>()
-        .map_err(|error| Invalid::new("ignore", entry, error.to_string()))?;
-    let name = parsed.signal.as_str();
-    let scope = parsed.scope.as_str();
-    if scope.is_empty() {
+fn check_ignore(entry: &IgnoreRule) -> Result<(), Invalid> {
+    let name = entry.signal.as_str();
+    let Some(scope) = entry.scope.as_deref() else {
         find_signal("ignore", entry, name, |_| true)?;
         return Ok(());
-    }
+    };
 
     find_signal("ignore", entry, name, Signal::has_methods)?;
     if !method::is_valid(scope) {
@@ -142,7 +138,7 @@ fn add_normalized_paths(mut methods: Vec<String>) -> Vec<String> {
 /// Looks up `name` among the signals that pass `is_allowed`. The error lists the valid names.
 fn find_signal(
     field: &str,
-    entry: &str,
+    entry: impl Display,
     name: &str,
     is_allowed: fn(&Signal) -> bool,
 ) -> Result<&'static Signal, Invalid> {
@@ -161,32 +157,28 @@ impl Signal {
         // `success-rate` inherits the options for `error-rate`. Errors also count as unsuccessful
         // requests, so `success-rate` would otherwise fail on errors that the plan explicitly
         // allows.
-        let applies =
-            |name: &str| name == self.name || (name == ERROR_RATE && self.name == SUCCESS_RATE);
+        let inherited = (self.name == SUCCESS_RATE).then_some(ERROR_RATE);
+        let applies = |name: &str| name == self.name || Some(name) == inherited;
         let overrides = plan
             .thresholds
             .iter()
-            .filter_map(|entry| entry.parse::<SignalThreshold>().ok())
             .filter(|entry| applies(&entry.signal));
         let ignored_methods = plan
             .ignore
             .iter()
-            .filter_map(|entry| entry.parse::<IgnoreRule>().ok())
-            .filter(|rule| applies(&rule.signal) && !rule.scope.is_empty())
-            .map(|rule| rule.scope);
+            .filter(|rule| applies(&rule.signal))
+            .filter_map(|rule| rule.scope.clone());
 
         let mut threshold = self
             .threshold
             .map_or(Threshold::new(1.0, 0.0), |(default, _)| default);
         for entry in overrides {
-            threshold = self
-                .apply_limit(threshold, entry.limit)
-                .unwrap_or(threshold);
+            threshold = self.apply_limit(threshold, entry).unwrap_or(threshold);
         }
 
         Settings {
             threshold,
-            is_ignored: plan.ignore.iter().any(|name| applies(name)),
+            is_ignored: plan.ignores(self.name) || inherited.is_some_and(|name| plan.ignores(name)),
             ignored_methods: add_normalized_paths(ignored_methods.collect()),
         }
     }
@@ -198,18 +190,19 @@ impl Signal {
         ) || self.name == RESPONSE_SIZE
     }
 
-    /// Overrides the ratio or margin, or returns `None` if `limit` is out of range or has the wrong
-    /// unit.
-    fn apply_limit(&self, threshold: Threshold, limit: Option<Limit>) -> Option<Threshold> {
+    /// Overrides the ratio or margin, or returns `None` if the entry's limit is out of range or has
+    /// the wrong unit.
+    fn apply_limit(&self, threshold: Threshold, entry: &SignalThreshold) -> Option<Threshold> {
         let (_, unit) = self.threshold?;
-        let margin = match (limit?, unit) {
-            (Limit::Ratio(ratio), _) => {
+        let margin = match (entry.kind, unit) {
+            (LimitKind::Ratio, _) => {
+                let ratio = entry.limit.get();
                 let is_valid = (1.0..=RATIO_MAX).contains(&ratio);
                 return is_valid.then_some(Threshold { ratio, ..threshold });
             }
-            (Limit::MarginPercent(margin), MetricUnit::Ratio)
-            | (Limit::MarginMs(margin), MetricUnit::Milliseconds)
-            | (Limit::Margin(margin), MetricUnit::Count | MetricUnit::Bytes) => margin,
+            (LimitKind::MarginPercent, MetricUnit::Ratio)
+            | (LimitKind::MarginMs, MetricUnit::Milliseconds)
+            | (LimitKind::Margin, MetricUnit::Count | MetricUnit::Bytes) => entry.limit.get(),
             _ => return None,
         };
 

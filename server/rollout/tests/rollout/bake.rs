@@ -4,7 +4,9 @@
 use trimtab_registry::command::{Change, Target};
 use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 use trimtab_registry::rejection::{DeployRejection, Rejection};
-use trimtab_registry::rollout::{Action, Cause, IfNoData, NotificationKind, Plan, State};
+use trimtab_registry::rollout::{
+    Action, Cause, IfNoData, IgnoreRule, NotificationKind, Plan, State,
+};
 use trimtab_registry::route::Weights;
 use trimtab_rollout::{Forecast, stored_checkpoint};
 
@@ -300,7 +302,7 @@ fn joining_never_shortens_or_weakens_a_bake() {
     world.run(100);
 
     let lenient = Plan {
-        ignore: vec!["latency".to_owned()],
+        ignore: vec![IgnoreRule::new("latency")],
         ..bake_for(3_600)
     };
     for plan in [bake_for(900), bake_for(60), lenient.clone()] {

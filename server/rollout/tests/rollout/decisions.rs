@@ -3,7 +3,7 @@
 use trimtab_load::rate::Fault;
 use trimtab_proto::v1::SignalVerdict;
 use trimtab_registry::command::Adjustment;
-use trimtab_registry::rollout::{Action, Cause, IfHeld, IfNoData, Plan};
+use trimtab_registry::rollout::{Action, Cause, IfHeld, IfNoData, IgnoreRule, Plan};
 use trimtab_rollout::finding::{Errors, Finding, Mean, NoData, Quantity};
 use trimtab_rollout::reason::Clause;
 
@@ -116,7 +116,7 @@ fn client_errors_only_count_relative_to_the_control() {
     };
     let run_to_verdict = |canary, ignores: bool| {
         let plan = Plan {
-            ignore: Vec::from_iter(ignores.then(|| "success-rate".into())),
+            ignore: Vec::from_iter(ignores.then(|| IgnoreRule::new("success-rate"))),
             ..Plan::default()
         };
         let mut world = World {
@@ -184,7 +184,7 @@ fn ignored_signal_keeps_its_metrics_and_is_reported() {
     let mut world = with(
         with_latency(30.0),
         Plan {
-            ignore: vec!["latency".into()],
+            ignore: vec![IgnoreRule::new("latency")],
             ..Plan::default()
         },
     );

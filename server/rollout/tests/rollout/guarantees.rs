@@ -77,8 +77,7 @@ fn exceeds_threshold(signal: &SignalResult, plan: &Plan) -> bool {
         "latency" => metric.name == "mean",
         _ => false,
     };
-    let is_exempt =
-        plan.ignore.contains(&signal.name) || signal.message.contains("is evaluated without");
+    let is_exempt = plan.ignores(&signal.name) || signal.message.contains("is evaluated without");
     !is_exempt
         && signal
             .metrics

@@ -1,7 +1,7 @@
 //! Tests for moving traffic back quickly when a release fails after it has shipped.
 
 use trimtab_proto::v1::SignalVerdict;
-use trimtab_registry::rollout::Plan;
+use trimtab_registry::rollout::{IgnoreRule, LimitKind, Plan, SignalThreshold};
 
 use crate::step_back::{shipped, steps_back};
 use crate::world::{HEALTHY, Release, World, failing, with_latency};
@@ -170,11 +170,13 @@ fn control_that_was_only_cold_is_tried_again_in_the_next_incident() {
 #[test]
 fn tolerated_client_errors_do_not_count_against_a_release_after_an_outage() {
     let ignored = Plan {
-        ignore: vec!["success-rate".to_owned()],
+        ignore: vec![IgnoreRule::new("success-rate")],
         ..Plan::default()
     };
     let raised = Plan {
-        thresholds: vec!["success-rate=+50%".to_owned()],
+        thresholds: vec![
+            SignalThreshold::new("success-rate", LimitKind::MarginPercent, 50.0).unwrap(),
+        ],
         ..Plan::default()
     };
     let not_found = Release {

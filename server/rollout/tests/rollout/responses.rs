@@ -13,7 +13,7 @@ use trimtab_load::summary::median;
 use trimtab_load::table::{Row, Sums};
 use trimtab_proto::requests::{Outcome, Status};
 use trimtab_registry::instance::Instance;
-use trimtab_registry::rollout::{Plan, State};
+use trimtab_registry::rollout::{IgnoreRule, Plan, State};
 use trimtab_rollout::check_options;
 use trimtab_rollout::finding::{Control, Errors, Finding, Response};
 use trimtab_rollout::reason::Clause;
@@ -120,13 +120,18 @@ impl Request {
     }
 }
 
-fn run(requests_per_second: u32, ignore: &[&str], seed: u64, change: fn(&mut Request)) -> Summary {
+fn run(
+    requests_per_second: u32,
+    ignore: &[IgnoreRule],
+    seed: u64,
+    change: fn(&mut Request),
+) -> Summary {
     run_with_elections(requests_per_second, ignore, seed, change, |_| false)
 }
 
 fn run_with_elections(
     requests_per_second: u32,
-    ignore: &[&str],
+    ignore: &[IgnoreRule],
     seed: u64,
     change: fn(&mut Request),
     is_election: fn(Moment) -> bool,
@@ -163,7 +168,7 @@ fn run_with_elections(
         load
     };
     let plan = Plan {
-        ignore: ignore.iter().map(|name| (*name).to_owned()).collect(),
+        ignore: ignore.to_vec(),
         ..Plan::default()
     };
     Run::start(Log::new(&["s"], 3), plan, 240, &mut interval).finish(0.0, |run, at| {
@@ -177,7 +182,7 @@ fn run_with_elections(
 /// Asserts that the rollout ends in `state` for the expected reason, using three seeds.
 #[track_caller]
 fn check(
-    ignore: &[&str],
+    ignore: &[IgnoreRule],
     state: State,
     expected: Expected,
     change: fn(&mut Request),
@@ -454,18 +459,18 @@ fn ignoring_a_field_or_method_does_not_hide_others() {
         )
     };
     check(
-        &["responses:field price"],
+        &[IgnoreRule::scoped("responses", "field price")],
         State::Completed,
         RESPONSES_PASSED,
         loses_price,
     );
     check(
-        &["responses:GET /a"],
+        &[IgnoreRule::scoped("responses", "GET /a")],
         State::Completed,
         RESPONSES_PASSED,
         loses_price,
     );
-    let others = ["responses:field id", "responses:GET /b"];
+    let others = ["field id", "GET /b"].map(|scope| IgnoreRule::scoped("responses", scope));
     let lost = finding!(Finding::Response(Response::MissingFeature { feature, .. })
         if feature == "field price");
     check(&others, State::RolledBack, Has(lost), loses_price);
@@ -473,8 +478,8 @@ fn ignoring_a_field_or_method_does_not_hide_others() {
 
 #[test]
 fn ignored_feature_must_include_its_kind() {
-    let is_accepted = |entry: &str| {
-        let ignore = vec![entry.to_owned()];
+    let is_accepted = |scope: &str| {
+        let ignore = vec![IgnoreRule::scoped("responses", scope)];
         check_options(&Plan {
             ignore,
             ..Plan::default()
@@ -482,12 +487,7 @@ fn ignored_feature_must_include_its_kind() {
         .is_ok()
     };
     assert_eq!(
-        [
-            "responses:price",
-            "responses:field price",
-            "responses:compression"
-        ]
-        .map(is_accepted),
+        ["price", "field price", "compression"].map(is_accepted),
         [false, true, true]
     );
 }
@@ -513,8 +513,9 @@ fn one_instance_that_loses_a_header_holds_the_rollout_and_is_reported() {
 /// Asserts that at most 1% of identical releases are stopped, even with optional features whose
 /// frequency is near the 90% cutoff for being expected.
 fn check_identical(requests_per_second: u32, seeds: u64) {
+    let ignore = [IgnoreRule::new("latency")];
     let summaries = (0..seeds).into_par_iter().map(|seed| {
-        run(requests_per_second, &["latency"], seed, |request| {
+        run(requests_per_second, &ignore, seed, |request| {
             let optional = [
                 ("field id", 0.03),
                 ("field price", 0.09),

@@ -1,5 +1,6 @@
 //! Rollout plans, including their defaults and validation.
 
+use super::signal_options::{IgnoreRule, SignalThreshold};
 use crate::model::rejection::percent;
 use crate::model::route::WHOLE;
 use crate::model::validation_error::Invalid;
@@ -36,16 +37,16 @@ pub struct Plan {
     pub pause_for_checks: bool,
     /// Timeout for a deploy job's check.
     pub check_timeout_seconds: u32,
-    /// Signal threshold overrides, such as `latency=1.5x`.
-    pub thresholds: Vec<String>,
+    /// Signal threshold overrides. If two set the same limit, the later one applies.
+    pub thresholds: Vec<SignalThreshold>,
     /// What to do if a step doesn't pass in time.
     pub if_held: IfHeld,
     /// What to do if too few requests are reported.
     pub if_no_data: IfNoData,
     /// Whether to hold the rollout instead of rolling back a failing canary.
     pub report_only: bool,
-    /// Signals to ignore, either entirely or for one method, as in `success-rate:GET /items`.
-    pub ignore: Vec<String>,
+    /// Signals to ignore, either entirely or for one method or response feature.
+    pub ignore: Vec<IgnoreRule>,
     /// Names of operator-defined PromQL queries to include in the analysis.
     pub queries: Vec<String>,
     /// Whether to tolerate traffic that bypasses the weights.
@@ -133,6 +134,13 @@ impl Plan {
     /// - The first step, where the canary can do the least harm.
     pub fn is_rung(&self, step: u32) -> bool {
         step == 0 || step == self.bake_step() || self.share(step + 1) == WHOLE
+    }
+
+    /// Returns whether the plan ignores all of `signal`, rather than only some of its methods.
+    pub fn ignores(&self, signal: &str) -> bool {
+        self.ignore
+            .iter()
+            .any(|rule| rule.signal == signal && rule.scope.is_none())
     }
 
     /// Returns the plan for a bake that starts at `share`. Steps below `share` are kept so that the

@@ -3,6 +3,7 @@
 use trimtab_load::rate::Fault;
 use trimtab_proto::requests::Status;
 use trimtab_registry::rollout::NotificationKind::SteppedBack;
+use trimtab_registry::rollout::{IgnoreRule, LimitKind, SignalThreshold};
 use trimtab_rollout::finding::{Errors, Finding};
 
 use super::Verdict::{Held, Shipped};
@@ -60,7 +61,7 @@ pub(crate) static CASES: &[Case] = &[
         request.slow_if(is_new, 15.0);
     }),
     Case {
-        plan: |plan| plan.ignore.push("success-rate:get /m1/".to_owned()),
+        plan: |plan| plan.ignore.push(IgnoreRule::scoped("success-rate", "get /m1/")),
         monitored_until: 25.0,
         ..case("removes a method, with --ignore", Shipped, PASSED, |request| {
             let is_old = request.assign_rare_method(0.6);
@@ -68,12 +69,12 @@ pub(crate) static CASES: &[Case] = &[
         })
     },
     Case {
-        plan: |plan| plan.thresholds.push("latency=5x".to_owned()),
+        plan: |plan| plan.thresholds.push(threshold("latency", LimitKind::Ratio, 5.0)),
         monitored_until: 25.0,
         ..case("is four times as slow, with --threshold", Shipped, PASSED, |request| request.slow_if(request.is_canary, 4.0))
     },
     Case {
-        plan: |plan| plan.thresholds.push("error-rate=+5%".to_owned()),
+        plan: |plan| plan.thresholds.push(threshold("error-rate", LimitKind::MarginPercent, 5.0)),
         ..case("fails 2%, with --threshold", Shipped, PASSED, |request| request.respond_if(request.is_canary && request.draw < 0.02, 500))
     },
     case("is identical, with 20 methods and rare downloads", Shipped, PASSED, |request| {
@@ -183,3 +184,7 @@ pub(crate) static CASES: &[Case] = &[
         request.slow_if(request.is_canary, 1.0 + 50.0 / (1.0 + requests).powi(2) + 3.0 * (-requests / 250.0).exp());
     }),
 ];
+
+fn threshold(signal: &str, kind: LimitKind, limit: f64) -> SignalThreshold {
+    SignalThreshold::new(signal, kind, limit).unwrap()
+}
