@@ -165,7 +165,7 @@ pub(crate) async fn submit_route_change<T: RouteOutcome>(
 
 /// Like [`submit_route_change`], but for a weight change.
 ///
-/// `retry` lets rolled-back groups receive weight again.
+/// `redeploy` lets standby, withdrawn and rolled-back groups receive weight again.
 pub(crate) async fn shift(
     context: &Context,
     args: &ChangeArgs,

@@ -25,8 +25,8 @@ pub struct ErrorDetails {
     pub reason: Option<Reason>,
     /// The invalid request field, such as `canary.basis_points`.
     pub field: Option<String>,
-    /// Request fields that override the rejection, such as `force`, `retry`, `replace` or
-    /// `min_ready`. Setting any one of them is enough.
+    /// Request fields that override the rejection, such as `force`, `redeploy` or `min_ready`.
+    /// Setting any one of them is enough.
     pub overrides: Vec<String>,
     /// The next steps that the error message suggests.
     pub actions: Vec<Action>,

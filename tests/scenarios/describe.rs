@@ -21,18 +21,18 @@ async fn route_and_rollout_come_from_the_same_revision() {
         ..StartRolloutRequest::default()
     };
     let abort = RolloutUpdate::new("catalog", RolloutAction::Abort);
-    let retry = || ChangeOptions {
+    let redeploy = || ChangeOptions {
         redeploy: true,
         ..ChangeOptions::default()
     };
     let moves = async {
         for _ in 0..30 {
             operator
-                .start_rollout(&start, &retry())
+                .start_rollout(&start, &redeploy())
                 .await
                 .expect("started");
             operator
-                .update_rollout(&abort, &retry())
+                .update_rollout(&abort, &redeploy())
                 .await
                 .expect("aborted");
         }

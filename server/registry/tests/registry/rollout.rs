@@ -258,11 +258,11 @@ fn start_joins_a_completed_rollout_only_while_its_group_has_all_traffic() {
 
     let stale = world.rejected(&start(&[("s", "v2")]));
     assert_eq!(stale.overrides(), ["redeploy"]);
-    let retry = StartRollout {
+    let redeploy = StartRollout {
         change: redeployed(),
         ..start_request(&[("s", "v2")])
     };
-    world.apply(&Command::StartRollout(retry)).unwrap();
+    world.apply(&Command::StartRollout(redeploy)).unwrap();
     assert_eq!(world.summary(), "progressing: v2=100 v3=9900");
 }
 
@@ -363,12 +363,12 @@ fn invalid_plans_are_rejected() {
 #[test]
 fn live_and_finished_rollouts_are_bounded() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
-    let retry = Command::StartRollout(StartRollout {
+    let redeploy = Command::StartRollout(StartRollout {
         change: redeployed(),
         ..start_request(&[("s", "v2")])
     });
     for _ in 0..12 {
-        world.apply(&retry).unwrap();
+        world.apply(&redeploy).unwrap();
         world.apply_move(Move::RollBack);
     }
     assert_eq!(
@@ -381,7 +381,7 @@ fn live_and_finished_rollouts_are_bounded() {
         world.register(&name, "v2", &format!("{name}-b"));
         world.apply(&start(&[(&name, "v2")])).unwrap();
     }
-    assert_eq!(world.rejected(&retry).kind(), RejectionKind::Full);
+    assert_eq!(world.rejected(&redeploy).kind(), RejectionKind::Full);
 }
 
 #[test]
