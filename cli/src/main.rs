@@ -16,6 +16,7 @@ mod commands;
 mod context;
 mod error;
 mod help;
+mod last_known;
 mod logging;
 mod output;
 mod refresh;

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
-use trimtab_admin::AdminClient;
 use trimtab_proto::v1::{AcksResponse, Laggard};
 
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
+use crate::last_known::LastKnown;
 use crate::output::format::{format_count, format_duration};
 use crate::output::heartbeat;
 use crate::output::table::{PLACEHOLDER, Table};
@@ -27,6 +27,9 @@ const EXTRA_WAIT_SHOWN_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT_HINT: &str = "the change was applied. Increase --timeout to wait longer, or inspect the callers with \
      `trimtab status`";
 
+const OUTAGE_HINT: &str =
+    "the change was applied. To check the registry, run `trimtab cluster status`";
+
 /// How far a change has propagated to callers.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct AckReport {
@@ -42,6 +45,9 @@ pub(crate) struct AckReport {
     /// The most recent error, if the registry was unavailable when the wait ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_error: Option<String>,
+    /// Whether `progress` is only the last known state, because the registry stopped responding.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) possibly_stale: bool,
 }
 
 /// Waits for all callers of `services` to ack `revision`, then prints the outcome.
@@ -62,14 +68,7 @@ pub(crate) async fn for_acks(
     heartbeat::set_status(&format!(
         "revision {revision} has not been acknowledged yet"
     ));
-    let acks = collect(
-        &context.admin,
-        services,
-        revision,
-        sent_at,
-        |extra| Instant::now() + context.remaining_wait_with_extra(extra),
-        |report| output.progress(&report.summary()),
-    );
+    let acks = collect(context, services, revision, sent_at);
     let watch_for_overwrite = async {
         loop {
             sleep(CHECK_INTERVAL).await;
@@ -96,31 +95,32 @@ pub(crate) async fn for_acks(
 
 /// Follows ack progress until all callers have acked `revision` or the deadline passes.
 ///
-/// Calls `on_progress` for each update. Polling and caching callers need extra time to see a
-/// change. `deadline_for` receives that extra time and returns the deadline.
+/// The default deadline is extended for polling and caching callers, which need extra time to see a
+/// change.
 ///
 /// # Errors
 ///
-/// Fails if no replica responds before the deadline.
-pub(crate) async fn collect(
-    admin: &AdminClient,
+/// Fails if the registry never responds, or is unavailable when the deadline passes.
+async fn collect(
+    context: &Context,
     services: &[String],
     revision: u64,
     sent_at: Instant,
-    deadline_for: impl Fn(Duration) -> Instant,
-    mut on_progress: impl FnMut(&AckReport),
 ) -> Result<AckReport, CliError> {
-    let mut acks = admin.acks(services, revision);
+    let deadline_for = |extra| Instant::now() + context.remaining_wait_with_extra(extra);
+    let mut acks = context.admin.acks(services, revision);
+    let mut last_known = LastKnown::new(context.output);
     let mut last_report: Option<AckReport> = None;
     let mut last_error = None;
     let mut deadline = deadline_for(Duration::ZERO);
 
-    while let Ok(response) = timeout_at(deadline, acks.next()).await {
+    while let Ok(response) = timeout_at(deadline, last_known.during(acks.next())).await {
         match response {
             Ok(Some(progress)) => {
                 let report =
                     AckReport::new(revision, progress, sent_at.elapsed(), last_report.as_ref());
-                on_progress(&report);
+                last_known.update(report.format_count());
+                context.output.progress(&report.summary());
 
                 deadline = deadline.max(deadline_for(report.extra_wait()));
                 let is_done = report.progress.complete || Instant::now() >= deadline;
@@ -141,14 +141,26 @@ pub(crate) async fn collect(
     }
 
     let elapsed = sent_at.elapsed();
-    match last_report {
-        Some(last_report) => Ok(AckReport {
-            elapsed_ms: milliseconds(elapsed),
-            last_error,
-            ..last_report
-        }),
-        None => Err(no_response_error(revision, elapsed, last_error)),
-    }
+    let Some(last_report) = last_report else {
+        return Err(no_response_error(revision, elapsed, last_error));
+    };
+
+    let outage = last_known
+        .outage()
+        .filter(|_| !last_report.progress.complete);
+    let report = AckReport {
+        elapsed_ms: milliseconds(elapsed),
+        last_error,
+        possibly_stale: outage.is_some(),
+        ..last_report
+    };
+    let Some(outage) = outage else {
+        return Ok(report);
+    };
+    let message = format!("cannot confirm that revision {revision} is in effect: {outage}");
+    Err(CliError::new(ErrorReason::WaitTimeout, message)
+        .hint(OUTAGE_HINT)
+        .report("acks", &report))
 }
 
 fn no_response_error(revision: u64, elapsed: Duration, cause: Option<String>) -> CliError {
@@ -185,6 +197,7 @@ impl AckReport {
             elapsed_ms,
             propagation_ms,
             last_error: None,
+            possibly_stale: false,
         }
     }
 
@@ -239,15 +252,27 @@ impl AckReport {
         )
     }
 
+    /// Returns the number of callers, including those that have yet to reconnect.
+    fn callers(&self) -> u64 {
+        u64::from(self.progress.callers) + u64::from(self.progress.absent)
+    }
+
+    /// Formats how many callers have acked, such as "3 of 4 callers".
+    fn format_count(&self) -> String {
+        let confirmed = format_count(self.progress.confirmed.into());
+        match self.callers() {
+            0 => "0 callers".to_owned(),
+            callers => format!("{confirmed} of {} callers", format_count(callers)),
+        }
+    }
+
     fn format_progress(&self) -> String {
-        let callers = u64::from(self.progress.callers) + u64::from(self.progress.absent);
-        if callers == 0 {
+        if self.callers() == 0 {
             return "not confirmed; waiting for a replica that may have callers".to_owned();
         }
         format!(
-            "in effect on {} of {} callers after {}{}",
-            format_count(self.progress.confirmed.into()),
-            format_count(callers),
+            "in effect on {} after {}{}",
+            self.format_count(),
             format_duration(self.propagation()),
             self.wait_reason()
         )
@@ -332,6 +357,7 @@ mod tests {
             elapsed_ms: 14.2,
             propagation_ms: (confirmed == callers).then_some(14.2),
             last_error: None,
+            possibly_stale: false,
         }
     }
 

@@ -16,6 +16,7 @@ use crate::args::{ChangeArgs, duration, positive_duration};
 use crate::change;
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
+use crate::last_known::LastKnown;
 use crate::output::format::{format_count, format_duration};
 use crate::output::table::Table;
 
@@ -109,6 +110,9 @@ struct Retirement {
     elapsed_ms: f64,
     in_flight: u64,
     remaining: Vec<InstanceDetail>,
+    /// Whether the counts may be outdated, because the registry stopped responding.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    possibly_stale: bool,
 }
 
 pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), CliError> {
@@ -201,6 +205,9 @@ async fn fetch_longest_ack_delay(context: &Context, service: &str) -> Duration {
 /// - The command times out.
 ///
 /// `time_to_accept` is how long the registry took to accept the teardown.
+///
+/// # Errors
+/// Fails if the registry is unavailable when the command times out.
 async fn wait_for_retirement(
     args: &TeardownArgs,
     groups: &[String],
@@ -209,11 +216,16 @@ async fn wait_for_retirement(
     time_to_accept: Duration,
 ) -> Result<Retirement, CliError> {
     let mut retirement = Retirement::default();
+    let mut last_known = LastKnown::new(context.output);
+    let mut has_count = false;
     let extra_wait = time_to_accept.saturating_add(args.end_streams_after.unwrap_or_default());
     let time_left = || context.remaining_wait_with_extra(extra_wait);
 
     loop {
-        match context.admin.describe(&args.service).await {
+        match last_known
+            .during(context.admin.describe(&args.service))
+            .await
+        {
             // Ignore responses from a leaderless replica. It may not know about the group yet, so
             // the group would wrongly appear deleted.
             Ok(status) if status.possibly_stale => {}
@@ -221,6 +233,16 @@ async fn wait_for_retirement(
                 let is_past_stream_deadline =
                     args.end_streams_after.is_some() && sent_at.elapsed() >= extra_wait;
                 retirement.update(status, groups, is_past_stream_deadline);
+
+                let instances = pluralize(retirement.remaining.len(), "instance");
+                has_count = true;
+                last_known.update(format!("{instances} still registered"));
+                context.output.progress(&format!(
+                    "{instances} of {} still registered, {} in flight, after {}",
+                    groups.join(" + "),
+                    pluralize(format_count(retirement.in_flight), "request"),
+                    format_duration(sent_at.elapsed())
+                ));
             }
             // Tearing down the last group deletes the service.
             Err(Error::NotFound(_)) => retirement.mark_service_deleted(),
@@ -231,19 +253,29 @@ async fn wait_for_retirement(
             break;
         }
 
-        context.output.progress(&format!(
-            "{} of {} still registered, {} in flight, after {}",
-            pluralize(retirement.remaining.len(), "instance"),
-            groups.join(" + "),
-            pluralize(format_count(retirement.in_flight), "request"),
-            format_duration(sent_at.elapsed())
-        ));
         sleep(POLL_INTERVAL.min(time_left())).await;
     }
 
     context.output.clear_progress();
     retirement.elapsed_ms = sent_at.elapsed().as_micros() as f64 / 1_000.0;
-    Ok(retirement)
+
+    let outage = if has_count {
+        last_known.outage()
+    } else {
+        Some("no replica reported on its instances in time".to_owned())
+    };
+    let Some(outage) = outage.filter(|_| !retirement.complete) else {
+        return Ok(retirement);
+    };
+    retirement.possibly_stale = true;
+    let message = format!(
+        "cannot confirm the teardown of {}: {outage}",
+        groups.join(" + ")
+    );
+    let hint = "the teardown was accepted. To check the registry, run `trimtab cluster status`";
+    Err(CliError::new(ErrorReason::WaitTimeout, message)
+        .hint(hint)
+        .report("retirement", &retirement))
 }
 
 impl Retirement {

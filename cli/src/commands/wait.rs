@@ -12,6 +12,7 @@ use trimtab_registry::name::{GroupName, ServiceName};
 
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
+use crate::last_known::LastKnown;
 use crate::output::format::format_duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -50,6 +51,7 @@ struct Readiness<'a> {
 pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliError> {
     let output = context.output;
     let started = Instant::now();
+    let mut last_known = LastKnown::new(output);
     let mut ready = None;
     let mut last_error = None;
     let mut possibly_stale = false;
@@ -57,18 +59,15 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
     loop {
         let has_timed_out = context.remaining_wait().is_zero();
         let linearizable = false;
-        match context
-            .admin
-            .resolve(args.service.as_str(), linearizable)
-            .await
-        {
+        let request = context.admin.resolve(args.service.as_str(), linearizable);
+        let count = match last_known.during(request).await {
             Ok(view) => {
-                ready = Some(count_ready_instances(&view, args.group.as_str()));
                 possibly_stale = view.possibly_stale;
+                Some(count_ready_instances(&view, args.group.as_str()))
             }
             Err(Error::NotFound(_)) => {
-                ready = Some(0);
                 possibly_stale = false;
+                Some(0)
             }
             Err(error) if !error.is_transient() => return Err(error.into()),
             // No replica ever responded. Prefer the earlier error, since the final attempt may
@@ -76,7 +75,14 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
             Err(error) if has_timed_out && ready.is_none() => {
                 return Err(last_error.unwrap_or(error).into());
             }
-            Err(error) => last_error = Some(error),
+            Err(error) => {
+                last_error = Some(error);
+                None
+            }
+        };
+        ready = count.or(ready);
+        if let Some(count) = count {
+            last_known.update(format!("{count} ready"));
         }
 
         let readiness = Readiness {
@@ -95,6 +101,11 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
         }
         if has_timed_out {
             output.clear_progress();
+            if let Some(outage) = last_known.outage() {
+                let message = format!("{} {}: {outage}", args.service, args.group);
+                let hint = "to check the registry, run `trimtab cluster status`";
+                return Err(CliError::new(ErrorReason::Unavailable, message).hint(hint));
+            }
             context.warn_if_stale(possibly_stale);
             let after = format_duration(started.elapsed());
             let message = format!("{summary} after {after}, expected at least {}", args.ready);
@@ -105,7 +116,11 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
             return Err(CliError::new(ErrorReason::NotReady, message).hint(hint));
         }
 
-        output.progress(&format!("{summary}, waiting for {}", args.ready));
+        if count.is_some() {
+            output.progress(&format!("{summary}, waiting for {}", args.ready));
+        } else if ready.is_none() {
+            output.progress("waiting for the registry");
+        }
         sleep(POLL_INTERVAL.min(context.remaining_wait())).await;
     }
 }

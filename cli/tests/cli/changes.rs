@@ -14,7 +14,7 @@ use crate::golden;
 use crate::process::{SHORT_TIMEOUT, start_registry, trimtab};
 
 /// Starts a registry where `catalog` has an active v41 and a dark v42, with one instance each.
-fn registry() -> (Registry, Vec<Process>) {
+pub(crate) fn registry() -> (Registry, Vec<Process>) {
     let registry = start_registry();
     let held = vec![
         registry.register("catalog", "v41", "a1", "127.0.0.1:9001"),
@@ -303,13 +303,13 @@ fn wait_timeout_identifies_lagging_caller() {
 }
 
 /// A caller that receives views and never acknowledges them.
-struct Laggard {
+pub(crate) struct Laggard {
     _runtime: Runtime,
     _requests: mpsc::Sender<WatchRequest>,
 }
 
 impl Laggard {
-    fn watch(endpoint: &str, service: &str) -> Self {
+    pub(crate) fn watch(endpoint: &str, service: &str) -> Self {
         let runtime = Runtime::new().unwrap();
         let (requests, receiver) = mpsc::channel(2);
         let hello = Hello {

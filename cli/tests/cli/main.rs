@@ -74,3 +74,4 @@ mod split_brain;
 mod statefulset;
 mod teardown;
 mod version_skew;
+mod wait_outages;
