@@ -3390,6 +3390,7 @@ pub enum ChangeKind {
     Rollout = 12,
     Rules = 13,
     RollingUpdate = 14,
+    StepBack = 15,
 }
 impl ChangeKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3412,6 +3413,7 @@ impl ChangeKind {
             Self::Rollout => "CHANGE_KIND_ROLLOUT",
             Self::Rules => "CHANGE_KIND_RULES",
             Self::RollingUpdate => "CHANGE_KIND_ROLLING_UPDATE",
+            Self::StepBack => "CHANGE_KIND_STEP_BACK",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3431,6 +3433,7 @@ impl ChangeKind {
             "CHANGE_KIND_ROLLOUT" => Some(Self::Rollout),
             "CHANGE_KIND_RULES" => Some(Self::Rules),
             "CHANGE_KIND_ROLLING_UPDATE" => Some(Self::RollingUpdate),
+            "CHANGE_KIND_STEP_BACK" => Some(Self::StepBack),
             _ => None,
         }
     }

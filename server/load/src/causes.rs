@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use trimtab_registry::history::{ChangeKind, RouteChange};
 use trimtab_registry::name::ServiceName;
-use trimtab_registry::route::format_weights;
+use trimtab_registry::route::{Route, format_weights};
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Reason;
 use trimtab_registry::timestamp::Timestamp;
@@ -62,6 +62,8 @@ pub struct LikelyCause {
 pub struct RecentChange {
     change: Arc<RouteChange>,
     age: Duration,
+    /// The route now, which may have changed again since.
+    current: Arc<Route>,
 }
 
 // === impl FailedRequests ===
@@ -172,17 +174,21 @@ impl RecentChange {
             .filter(|change| change.kind == ChangeKind::RollingUpdate);
         let weight_changes = service.history().filter(|change| change.changes_weights());
 
-        // A later change, such as a step back, is usually a reaction to the problem. Alarm times
-        // are rounded down to the second.
+        // A step back is a reaction to the problem, and so are most changes after the alarm. Alarm
+        // times are rounded down to the second.
         let fired_by = alarm_fired_at.saturating_add(Duration::from_secs(1));
         let change = updates
             .chain(weight_changes)
             .filter(|change| change.at.saturating_add(RECENT_CHANGE_WINDOW) >= alarm_fired_at)
-            .max_by_key(|change| (change.at < fired_by, change.revision))?;
+            .max_by_key(|change| {
+                let is_step_back = change.kind == ChangeKind::StepBack;
+                (!is_step_back, change.at < fired_by, change.revision)
+            })?;
 
         Some(Self {
             change: Arc::clone(change),
             age: now.saturating_duration_since(change.at),
+            current: Arc::clone(service.route()?),
         })
     }
 }
@@ -207,6 +213,11 @@ impl fmt::Display for RecentChange {
             f,
             "{age} ago, {} {description}, in {change}",
             change.service
-        )
+        )?;
+
+        if self.current.weights != change.after.weights {
+            write!(f, ". It's now at {}", format_weights(&self.current.weights))?;
+        }
+        Ok(())
     }
 }

@@ -130,6 +130,7 @@ pub(crate) fn change(change: &RouteChange) -> v1::RouteChange {
             ..
         } => v1::ChangeKind::Created,
         ChangeKind::Canary => v1::ChangeKind::Canary,
+        ChangeKind::StepBack => v1::ChangeKind::StepBack,
         ChangeKind::Shift => v1::ChangeKind::Shift,
         ChangeKind::Switch => v1::ChangeKind::Switch,
         ChangeKind::Rollback => v1::ChangeKind::Rollback,

@@ -91,7 +91,7 @@ fn release_that_fails_after_completion_is_rolled_back() {
     });
     assert_eq!(releases.weights("catalog"), only("v1"));
     let history = releases.json("history catalog").to_string();
-    assert_contains_in_order(&history, &["stepped back: with v2 at 100%"]);
+    assert_contains_in_order(&history, &[r#""kind":"step_back""#, "with v2 at 100%"]);
     assert_eq!(history.matches(r#""kind":"rollback""#).count(), 1);
 
     // A manual rollback after the automatic one is a no-op, and must not suggest the dark v3.

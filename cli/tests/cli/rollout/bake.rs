@@ -79,7 +79,13 @@ fn verdict_mentions_an_outage_that_affects_both_releases() {
     // The alarm points at the change that came before it.
     releases.expect(0, "canary catalog v2 --share 10%");
     let status = releases.expect(0, "status catalog").stdout;
-    assert_contains_in_order(&status, &["catalog changed to v1 80%, v2 20%"]);
+    assert_contains_in_order(
+        &status,
+        &[
+            "catalog changed to v1 80%, v2 20%",
+            "It's now at v1 90%, v2 10%",
+        ],
+    );
 }
 
 #[test]

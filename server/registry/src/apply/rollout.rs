@@ -144,11 +144,16 @@ impl Registry {
         change: &Change,
     ) -> Result<Output<RouteUpdate>, Rejection> {
         let share = rollout.plan.share(step);
-        let plans = rollout
+        let mut plans: Vec<_> = rollout
             .canaries
             .iter()
             .map(|canary| self.plan_share(canary, share, change))
             .collect::<Result<_, _>>()?;
+        if phase.is_descending() {
+            for new in plans.iter_mut().flat_map(|plan| &mut plan.new) {
+                new.kind = ChangeKind::StepBack;
+            }
+        }
 
         // Record the controls' capacity before the first step reduces their traffic. Later steps
         // use this value as their baseline.
@@ -346,10 +351,6 @@ impl Registry {
             ..change.clone()
         };
         let mut planned = shift::plan(service, current, &request, &change)?;
-
-        if let (Target::Weights(_), Some(new)) = (&request.target, &mut planned.new) {
-            new.kind = ChangeKind::Canary;
-        }
         if current.weights.get(&canary.group) == 0 {
             planned.deployed.push(canary.group.clone());
         }

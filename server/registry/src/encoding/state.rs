@@ -388,6 +388,7 @@ impl Field<ChangeKindFields> for ChangeKind {
             Self::Rollout => 12,
             Self::Rules => 13,
             Self::RollingUpdate => 14,
+            Self::StepBack => 15,
         };
         ChangeKindFields {
             kind,
@@ -414,6 +415,7 @@ impl Field<ChangeKindFields> for ChangeKind {
             12 => Self::Rollout,
             13 => Self::Rules,
             14 => Self::RollingUpdate,
+            15 => Self::StepBack,
             _ => return Err(unknown("ChangeKind")),
         })
     }

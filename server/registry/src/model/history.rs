@@ -43,6 +43,8 @@ pub enum ChangeKind {
     Created,
     /// One group's share was set, and the others were scaled proportionally.
     Canary,
+    /// A rollout or bake moved traffic away from its canary without ending.
+    StepBack,
     /// The weights were set explicitly.
     Shift,
     /// All traffic was switched to one group.
@@ -116,6 +118,7 @@ impl fmt::Display for RouteChange {
         f.write_str(match self.kind {
             ChangeKind::Created => "the first registration",
             ChangeKind::Canary => "a canary",
+            ChangeKind::StepBack => "a step back",
             ChangeKind::Shift => "a shift",
             ChangeKind::Switch => "a switch",
             ChangeKind::Rollback => "a rollback",

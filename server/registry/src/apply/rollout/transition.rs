@@ -191,9 +191,6 @@ fn history_reason(rollout: &Rollout, request: &MoveRollout) -> String {
         (Move::Advance, Some(_)) => {
             format!("the {}% step passed", percent(rollout.share()))
         }
-        (Move::StepBack | Move::TryRollBack, _) => {
-            format!("stepped back: {}", request.finding.message)
-        }
         (Move::Return, _) => format!("resumed after stepping back: {}", request.finding.message),
         _ => request.finding.message.clone(),
     }

@@ -136,7 +136,8 @@ impl Service {
             let share = after.get(&deploy.release);
             is_advancing |= share > before.get(&deploy.release);
 
-            deploy.is_replaceable &= new.kind == ChangeKind::Canary && share < WHOLE;
+            let is_canary = matches!(new.kind, ChangeKind::Canary | ChangeKind::StepBack);
+            deploy.is_replaceable &= is_canary && share < WHOLE;
             if is_advancing && !deploy.awaits_verdict() {
                 deploy.analysis = Analysis::NotStarted;
             }
