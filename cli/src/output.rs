@@ -5,6 +5,7 @@
 //! text. Writes block unless a long-running command has started the [`queue`].
 
 pub(crate) mod alarm;
+pub(crate) mod deploy;
 pub(crate) mod format;
 pub(crate) mod heartbeat;
 pub(crate) mod instance;

@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use trimtab_proto::v1::{
-    Alarm, CanaryAnalysis, DescribeResponse, GroupState, GroupStatus, GroupWeight, Metric,
-    MetricUnit, Rollout, RolloutPlan, RolloutState, RolloutTarget, Route, SignalResult,
-    SignalVerdict,
+    Action, ActionKind, Alarm, CanaryAnalysis, DeployStatus, DescribeResponse, GroupState,
+    GroupStatus, GroupWeight, Metric, MetricUnit, Rollout, RolloutPlan, RolloutState,
+    RolloutTarget, Route, SignalResult, SignalVerdict, SuggestedAction,
 };
 
 pub(crate) fn group(
@@ -122,6 +122,15 @@ pub(crate) fn rollout() -> Rollout {
         plan: Some(RolloutPlan {
             steps_basis_points: vec![100, 500, 2_500, 5_000, 9_000],
             ..RolloutPlan::default()
+        }),
+        status: Some(DeployStatus {
+            progress: "at 25%, next 50% in 18 s".into(),
+            traffic_summary: "v42 has 25% of traffic".into(),
+            actions: vec![SuggestedAction {
+                advice: "To roll back".into(),
+                action: Some(Action::new(ActionKind::Rollback, "catalog", "v42")),
+            }],
+            ..DeployStatus::default()
         }),
         step: Some(2),
         step_elapsed: millis(42_000),

@@ -29,7 +29,7 @@ use kube::{Api, Client, Resource, ResourceExt};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use trimtab_admin::AdminClient;
-use trimtab_proto::v1::{Rollout, RolloutState};
+use trimtab_proto::v1::Rollout;
 
 use crate::apiserver::events::{Event, REFRESH_INTERVAL};
 use crate::apiserver::{self, WATCH_TIMEOUT_SECONDS, describe};
@@ -198,15 +198,6 @@ impl Controller {
             rollouts: list.rollouts,
             ..ServiceState::default()
         };
-        let latest = service.rollouts.first();
-        let is_stepped_back = latest.is_some_and(|rollout| {
-            rollout.stepped_back_from_basis_points.is_some()
-                && rollout.state() != RolloutState::RolledBack
-        });
-        if is_stepped_back {
-            let history = self.admin.history(name, None).await.inspect_err(log).ok()?;
-            service.history = history.changes;
-        }
         if releases.pause.is_some() && service.has_all_traffic(&releases.new.group) {
             let history = self.admin.history(name, None).await.inspect_err(log).ok()?;
             let last_change = history.changes.iter().find(|change| change.after.is_some());

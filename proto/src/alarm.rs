@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::v1::{Action, Alarm};
+use crate::v1::Alarm;
 
 impl Alarm {
     /// Returns the message followed by its details, without a final period.
@@ -41,12 +41,5 @@ impl fmt::Display for Alarm {
             Some(action) => write!(f, " {action}"),
             None => Ok(()),
         }
-    }
-}
-
-/// Formats the action as a CLI command.
-impl fmt::Display for Action {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.command)
     }
 }

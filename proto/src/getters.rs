@@ -24,6 +24,7 @@ parsed! {
     DescribeResponse { window, settles_within, registers_within, gone_for }
     GroupStatus { latency_p50, latency_p99, latency_estimate, streams_end_within, gone_for }
     MassExpiry { age, ends_in }
+    NextMove { due_in }
     ReplicaStatus { uptime }
     StaleNamespace { stale_for }
     SourceStatus { stale_for }
@@ -67,6 +68,7 @@ required! {
     RemoveReplicaResponse { members: Members }
     Revocation { change: ClusterChange }
     Rollout { plan: RolloutPlan }
+    Rollout { status: DeployStatus }
     RouteChange { after: Route }
     StartRolloutResponse { rollout: Rollout }
     UpdateRolloutResponse { rollout: Rollout }

@@ -8,7 +8,9 @@
 //! encoding, the [`digest`] that verifies deltas, [`latency`] buckets and the classification of
 //! [`requests`].
 
+mod action;
 mod alarm;
+mod deploy_status;
 mod display;
 mod getters;
 mod route_checksum;

@@ -13,83 +13,44 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
     let instance = or_placeholder(target, "ID");
     let namespace = or_placeholder(target, "SOURCE/NAMESPACE");
 
-    let (kind, args) = match verb {
-        Verb::Status => (ActionKind::ShowService, format!("status {name}")),
-        Verb::ListServices => (ActionKind::Command, "services".to_owned()),
-        Verb::ListInstances => (ActionKind::Command, format!("resolve {name}")),
-        Verb::History => (ActionKind::Command, format!("history {name}")),
-        Verb::Bake => (ActionKind::Command, format!("bake {name} {group}")),
-        Verb::Shift => (
-            ActionKind::Command,
-            format!("shift {name} GROUP=PERCENT..."),
-        ),
-        Verb::Switch => (ActionKind::Switch, format!("switch {name} {group}")),
-        Verb::Redeploy => (
-            ActionKind::Command,
-            format!("switch {name} {group} --redeploy"),
-        ),
-        Verb::Rollback => (ActionKind::Rollback, format!("rollback {name} {group}")),
-        Verb::RestoreRoute => (
-            ActionKind::Command,
-            format!("rollback {name} --to REVISION"),
-        ),
-        Verb::Teardown => (ActionKind::Command, format!("teardown {name} {group}")),
-        Verb::ForgetUnused => (ActionKind::Command, "forget --unused-for 30d".to_owned()),
-        Verb::Drain => (
-            ActionKind::Drain,
-            format!("instance drain {name} {instance}"),
-        ),
-        Verb::Undrain => (
-            ActionKind::Undrain,
-            format!("instance undrain {name} {instance}"),
-        ),
-        Verb::ListRollouts => (ActionKind::Command, "rollout status".to_owned()),
-        Verb::RolloutStatus => (ActionKind::ShowService, format!("rollout status {name}")),
-        Verb::StartRollout => (
-            ActionKind::StartRollout,
-            format!("rollout start {name} {group}"),
-        ),
-        Verb::Promote => (
-            ActionKind::Promote,
-            format!("rollout promote {name} {group}"),
-        ),
-        Verb::PromoteAll => (
-            ActionKind::PromoteAll,
-            format!("rollout promote {name} {group} --all"),
-        ),
-        Verb::ListSources => (ActionKind::Command, "source list".to_owned()),
-        Verb::AllowSource => (
-            ActionKind::Command,
-            format!("source allow {name} {namespace}"),
-        ),
-        Verb::DenySource => (
-            ActionKind::Command,
-            format!("source deny {name} {namespace}"),
-        ),
-        Verb::RestoreIdentity => (ActionKind::Command, "auth restore IDENTITY".to_owned()),
-        Verb::ClusterStatus => (ActionKind::Command, "cluster status".to_owned()),
+    let structured = |kind, subject| {
+        let action = Action::new(kind, name, subject);
+        let lacks_target = kind != ActionKind::ShowService && target.is_empty();
+        if service.is_empty() || lacks_target {
+            return Action::command(action.command);
+        }
+        action
     };
-    let line = format!("trimtab {args}");
+    let command = |arguments: &str| Action::command(format!("trimtab {arguments}"));
 
-    let needs_target = kind != ActionKind::ShowService;
-    let has_placeholder = service.is_empty() || (needs_target && target.is_empty());
-    if kind == ActionKind::Command || has_placeholder {
-        return command(line);
-    }
-    Action {
-        kind: kind.into(),
-        service: service.to_owned(),
-        target: target.to_owned(),
-        command: line,
-    }
-}
-
-/// Returns an action that is shown as a command line rather than a console button.
-pub(crate) fn command(line: String) -> Action {
-    Action {
-        kind: ActionKind::Command.into(),
-        command: line,
-        ..Action::default()
+    match verb {
+        Verb::Status => structured(ActionKind::ShowService, target),
+        Verb::ListServices => command("services"),
+        Verb::ListInstances => command(&format!("resolve {name}")),
+        Verb::History => command(&format!("history {name}")),
+        Verb::Bake => command(&format!("bake {name} {group}")),
+        Verb::Shift => command(&format!("shift {name} GROUP=PERCENT...")),
+        Verb::Switch => structured(ActionKind::Switch, group),
+        Verb::Redeploy => command(&format!("switch {name} {group} --redeploy")),
+        Verb::Rollback => structured(ActionKind::Rollback, group),
+        Verb::RestoreRoute => command(&format!("rollback {name} --to REVISION")),
+        Verb::Teardown => structured(ActionKind::Teardown, group),
+        Verb::ForgetUnused => command("forget --unused-for 30d"),
+        Verb::Drain => structured(ActionKind::Drain, instance),
+        Verb::Undrain => structured(ActionKind::Undrain, instance),
+        Verb::ListRollouts => command("rollout status"),
+        Verb::RolloutStatus => Action {
+            command: format!("trimtab rollout status {name}"),
+            ..structured(ActionKind::ShowService, target)
+        },
+        Verb::StartRollout => structured(ActionKind::StartRollout, group),
+        Verb::Promote => structured(ActionKind::Promote, group),
+        Verb::PromoteAll => structured(ActionKind::PromoteAll, group),
+        Verb::ListSources => command("source list"),
+        Verb::AllowSource => command(&format!("source allow {name} {namespace}")),
+        Verb::DenySource => command(&format!("source deny {name} {namespace}")),
+        Verb::RestoreIdentity => command("auth restore IDENTITY"),
+        Verb::ClusterStatus => command("cluster status"),
     }
 }
 
@@ -135,7 +96,7 @@ mod tests {
         let incomplete = action(Verb::Rollback, "cart", "");
         assert_eq!(
             incomplete,
-            command("trimtab rollback cart GROUP".to_owned())
+            Action::command("trimtab rollback cart GROUP".to_owned())
         );
     }
 }

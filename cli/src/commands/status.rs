@@ -12,8 +12,8 @@ use trimtab_proto::v1::{Alarm, DescribeResponse, Rollout, Severity};
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::{format_count, format_rate};
-use crate::output::rollout;
 use crate::output::table::{BAD, Cell, NOTICE, PLACEHOLDER, PLAIN, with_command};
+use crate::output::{deploy, rollout};
 use crate::refresh;
 
 use self::overview::Listing;
@@ -108,13 +108,12 @@ impl StatusReport {
     }
 }
 
-/// Renders `summary`, followed by the command that shows the rollout's details.
-fn rollout_line(indent: &str, rollout: &Rollout, summary: &str) -> String {
+/// Renders a rollout's summary, followed by the command that shows its details.
+fn rollout_line(indent: &str, rollout: &Rollout) -> String {
     let label = format!("{indent}{}:", rollout::noun(rollout));
-    let style = rollout::style(rollout);
-    let text = format!("{summary}. See");
+    let text = format!("{}. See", rollout::summary(rollout));
     let command = format!("trimtab rollout status {}", rollout::service(rollout));
-    with_command(&label, style, &text, &command)
+    with_command(&label, deploy::style(rollout.status()), &text, &command)
 }
 
 fn callers_cell(confirmed: u32, callers: u32) -> Cell {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use trimtab_admin::percent::Percent;
-use trimtab_proto::v1::{GroupState, RolloutCause, RolloutState};
+use trimtab_proto::v1::{DeployCondition, GroupState, RolloutState, Severity};
 
 use crate::apiserver::events::Event;
 use crate::argo::action::Action;
@@ -28,110 +28,62 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
         return None;
     }
 
-    let name = &argo.service;
-    let reason = &rollout.message;
-    let steps = &rollout.plan().steps_basis_points;
-    let step = rollout.step.map_or(0, |step| step as usize + 1);
-    let basis_points = rollout.step.and_then(|index| steps.get(index as usize));
-    let share = Percent::from_basis_points(basis_points.copied().unwrap_or_default());
-    let commands = |verb| {
-        format!(
-            "To continue: trimtab rollout {verb} {name} {canary}. To roll back: trimtab rollback \
-             {name} {canary}"
-        )
+    let status = rollout.status();
+    let step = rollout.step.map_or(0, |step| step + 1);
+    let steps = rollout.plan().steps_basis_points.len();
+    let mut message = status.paragraph(&format!("{canary} {}", status.progress));
+
+    let reason = match (rollout.state(), status.condition()) {
+        (RolloutState::Passed | RolloutState::NotAnalyzed, _) => return None,
+        (RolloutState::Completed, _) if service.completed_rollout().is_none() => return None,
+        (RolloutState::RolledBack, _) => "RolledBack",
+        (RolloutState::TakenOver, _) => "TakenOver",
+        (RolloutState::Held, _) => {
+            message += ". To change the plan, edit the annotation, then abort and retry in Argo";
+            "Held"
+        }
+        _ if !status.problem.is_empty() => "Degraded",
+        (RolloutState::Paused, _) if argo.is_paused_by_user => {
+            message += ". Argo pauses it again until you set spec.paused to false. Don't use \
+                        Argo's promote for that, because it skips canary analysis";
+            "Paused"
+        }
+        (RolloutState::Paused, _) => "Paused",
+        (RolloutState::Starting | RolloutState::Unspecified, _) => "Starting",
+        (_, DeployCondition::NotAnalyzed) => "NotAnalyzed",
+        (_, DeployCondition::Recovering) => "Recovering",
+        (RolloutState::Completed, _) => "Completed",
+        (RolloutState::Progressing, _) => {
+            // Leave out the countdown, which would rewrite the Event on every reconcile.
+            message = format!("Step {step} of {steps}: {}", status.traffic_summary);
+            "Step"
+        }
     };
 
-    let mut event = match rollout.state() {
-        RolloutState::Passed | RolloutState::NotAnalyzed => return None,
-        RolloutState::Starting | RolloutState::Unspecified => Event::normal(
-            "Starting",
-            format!("{canary} is waiting for its first step. {reason}"),
-        ),
-        RolloutState::Progressing => Event::normal(
-            "Step",
-            format!(
-                "Step {step} of {}: {canary} receives {share} of traffic",
-                steps.len()
-            ),
-        ),
-        RolloutState::Paused if argo.is_paused_by_user => Event::normal(
-            "Paused",
-            format!(
-                "{canary} is paused at {share} until you set spec.paused to false. Don't use \
-                 Argo's promote for that, because it skips canary analysis. {}",
-                commands("resume")
-            ),
-        ),
-        RolloutState::Paused => Event::normal(
-            "Paused",
-            format!(
-                "{canary} is paused at {share}: {reason}. {}",
-                commands("resume")
-            ),
-        ),
-        RolloutState::Held => Event::warning(
-            "Held",
-            format!(
-                "{canary} is held at {share}: {reason}. {}. To change the plan, edit the \
-                 annotation, then abort and retry in Argo",
-                commands("promote")
-            ),
-        ),
-        RolloutState::Completed if service.completed_rollout().is_none() => return None,
-        RolloutState::Completed if rollout.cause() == RolloutCause::Operator => Event::warning(
-            "NotAnalyzed",
-            format!("Not analyzed: {canary} was {reason}"),
-        ),
-        RolloutState::Completed if rollout.cause() == RolloutCause::NoData => Event::warning(
-            "NotAnalyzed",
-            format!("{canary} now receives 100% of traffic, but {reason}"),
-        ),
-        RolloutState::Completed => Event::normal(
-            "Completed",
-            format!("{canary} now receives 100% of traffic: {reason}"),
-        ),
-        RolloutState::RolledBack => Event::warning(
-            "RolledBack",
-            format!("{canary} no longer receives traffic: {reason}"),
-        ),
-        RolloutState::TakenOver => Event::warning(
-            "TakenOver",
-            format!("Canary analysis of {canary} stopped: {reason}"),
-        ),
+    let mut event = match status.severity() {
+        Severity::Unspecified => Event::normal(reason, message),
+        _ => Event::warning(reason, message),
     };
-
     event.key += &format!(".{}.{step}", rollout.id);
     Some(event)
 }
 
-/// Returns an Event for each time that the latest rollout stepped back, oldest first.
-///
-/// This reads the history because a rollout's state doesn't show whether it reached its current
-/// step on the way down or on the way back up.
+/// Returns an Event for each time that the live rollout stepped back, oldest first.
 pub(super) fn steps_back(service: &ServiceState) -> Vec<Event> {
-    let Some((rollout, canary)) = service.latest_rollout() else {
+    let Some((rollout, canary)) = service
+        .latest_rollout()
+        .filter(|(rollout, _)| is_live(rollout))
+    else {
         return Vec::new();
     };
 
-    let changes = service.history.iter().rev().filter_map(|change| {
-        let before = change.before.as_ref()?.weight(canary);
-        let after = change.after.as_ref()?.weight(canary);
-        (change.revision > rollout.id).then_some((change, before, after))
-    });
-
-    // The first step can also lower the canary's share, but a step back always follows a step up.
-    let since_step_up = changes.skip_while(|(_, before, after)| after <= before);
-    let events = since_step_up.filter_map(|(change, before, after)| {
-        if !(1..before).contains(&after) {
-            return None;
-        }
-
-        let share = Percent::from_basis_points(after);
-        let reason = &change.reason;
-        let message = format!("{canary} now receives {share} of traffic. The rollout {reason}");
+    let events = rollout.status().steps_back.iter().map(|step| {
+        let from = Percent::from_basis_points(step.from_basis_points);
+        let to = Percent::from_basis_points(step.to_basis_points);
+        let message = format!("{canary} stepped back from {from} to {to}: {}", step.reason);
         let mut event = Event::warning("SteppedBack", message);
-        event.key += &format!(".{}", change.revision);
-        Some(event)
+        event.key += &format!(".{}", step.revision);
+        event
     });
     events.collect()
 }

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use trimtab_admin::percent::TOTAL_BASIS_POINTS;
-use trimtab_proto::v1::{
-    DescribeResponse, GroupState, GroupStatus, Rollout, RolloutState, RouteChange,
-};
+use trimtab_proto::v1::{DescribeResponse, GroupState, GroupStatus, Rollout, RolloutState};
 
 #[derive(Debug, Default)]
 pub(super) struct ServiceState {
@@ -15,8 +13,6 @@ pub(super) struct ServiceState {
     /// Time since the last route change. Only populated while Argo is paused and the new release
     /// receives all traffic.
     pub(super) route_age: Duration,
-    /// The service's changes. Only populated while the latest rollout is stepped back.
-    pub(super) history: Vec<RouteChange>,
 }
 
 pub(super) fn is_live(rollout: &Rollout) -> bool {

@@ -47,10 +47,7 @@ pub(crate) async fn each_argo_pause_starts_one_rollout(plane: &ControlPlane) {
     pause(plane, "argo", ["old", "new"], 1);
     fixture.pods.wait_for_event("InvalidPlan").await;
     annotate(plane, "argo", "--steps 10%");
-    fixture
-        .pods
-        .wait_for_event("new receives 10% of traffic")
-        .await;
+    fixture.pods.wait_for_event("new has 10% of traffic").await;
     sync.kill();
     let (operator, options) = (fixture.registry.operator(), ChangeOptions::default());
     let update = async |action| {
@@ -63,7 +60,7 @@ pub(crate) async fn each_argo_pause_starts_one_rollout(plane: &ControlPlane) {
     wait_for_status("the abort", |status| status["abort"] == true).await;
     fixture
         .pods
-        .wait_for_event("Warning RolledBack: new no longer receives traffic")
+        .wait_for_event("Warning RolledBack: new rolled back")
         .await;
 
     // Retry the release, and scale both groups down partway through.
@@ -87,7 +84,7 @@ pub(crate) async fn each_argo_pause_starts_one_rollout(plane: &ControlPlane) {
 
     // Revert while the torn-down group's Pods are still running.
     pause(plane, "argo", ["new", "old"], 3);
-    fixture.pods.wait_for_event("old is paused at 50%").await;
+    fixture.pods.wait_for_event("old paused at 50%").await;
     assert_eq!(
         operator
             .list_rollouts(None)

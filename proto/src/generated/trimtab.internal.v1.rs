@@ -13,6 +13,8 @@ pub struct RolloutCheckpoint {
     pub sent_warnings: ::prost::alloc::vec::Vec<i32>,
     #[prost(message, repeated, tag = "6")]
     pub services: ::prost::alloc::vec::Vec<ServiceCheckpoint>,
+    #[prost(enumeration = "Diagnosis", tag = "7")]
+    pub diagnosis: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StepProgress {
@@ -30,6 +32,8 @@ pub struct StepProgress {
     pub worse_intervals: u32,
     #[prost(message, optional, tag = "7")]
     pub waits_for: ::core::option::Option<RolloutFinding>,
+    #[prost(message, optional, tag = "8")]
+    pub next_move: ::core::option::Option<super::super::v1::NextMove>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Incidents {
@@ -43,8 +47,8 @@ pub struct Incidents {
     pub forgiven_steps_back: u32,
     #[prost(uint32, tag = "5")]
     pub early_steps_back: u32,
-    #[prost(string, tag = "6")]
-    pub step_back_reason: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "6")]
+    pub step_back_reason: ::core::option::Option<RolloutFinding>,
     #[prost(message, optional, tag = "7")]
     pub control_failure: ::core::option::Option<ControlFailure>,
 }
@@ -59,8 +63,12 @@ pub struct ControlFailure {
 pub struct RolloutFinding {
     #[prost(enumeration = "super::super::v1::RolloutCause", tag = "1")]
     pub cause: i32,
-    #[prost(string, tag = "2")]
-    pub message: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "2")]
+    pub sentences: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "3")]
+    pub lacks_data: bool,
+    #[prost(message, optional, tag = "4")]
+    pub drain: ::core::option::Option<super::super::v1::Action>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServiceCheckpoint {
@@ -79,6 +87,49 @@ pub struct ServiceCheckpoint {
     pub bypassed_group: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub bypass: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "7")]
+    pub canary_total: ::core::option::Option<RequestCount>,
+    #[prost(message, optional, tag = "8")]
+    pub control_total: ::core::option::Option<RequestCount>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RequestCount {
+    #[prost(uint64, tag = "1")]
+    pub requests: u64,
+    #[prost(uint64, tag = "2")]
+    pub errors: u64,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Diagnosis {
+    Unspecified = 0,
+    CanaryWorse = 1,
+    ServiceWorse = 2,
+    StepBackDidNotHelp = 3,
+}
+impl Diagnosis {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DIAGNOSIS_UNSPECIFIED",
+            Self::CanaryWorse => "DIAGNOSIS_CANARY_WORSE",
+            Self::ServiceWorse => "DIAGNOSIS_SERVICE_WORSE",
+            Self::StepBackDidNotHelp => "DIAGNOSIS_STEP_BACK_DID_NOT_HELP",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DIAGNOSIS_UNSPECIFIED" => Some(Self::Unspecified),
+            "DIAGNOSIS_CANARY_WORSE" => Some(Self::CanaryWorse),
+            "DIAGNOSIS_SERVICE_WORSE" => Some(Self::ServiceWorse),
+            "DIAGNOSIS_STEP_BACK_DID_NOT_HELP" => Some(Self::StepBackDidNotHelp),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaftRequest {

@@ -1924,6 +1924,8 @@ pub struct Alarm {
     pub likely_cause: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "15")]
     pub affected: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "16")]
+    pub affects_every_release: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1963,6 +1965,9 @@ pub enum ActionKind {
     Promote = 8,
     PromoteAll = 9,
     Abort = 10,
+    Pause = 11,
+    Resume = 12,
+    Teardown = 13,
 }
 impl ActionKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1982,6 +1987,9 @@ impl ActionKind {
             Self::Promote => "ACTION_KIND_PROMOTE",
             Self::PromoteAll => "ACTION_KIND_PROMOTE_ALL",
             Self::Abort => "ACTION_KIND_ABORT",
+            Self::Pause => "ACTION_KIND_PAUSE",
+            Self::Resume => "ACTION_KIND_RESUME",
+            Self::Teardown => "ACTION_KIND_TEARDOWN",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1998,6 +2006,9 @@ impl ActionKind {
             "ACTION_KIND_PROMOTE" => Some(Self::Promote),
             "ACTION_KIND_PROMOTE_ALL" => Some(Self::PromoteAll),
             "ACTION_KIND_ABORT" => Some(Self::Abort),
+            "ACTION_KIND_PAUSE" => Some(Self::Pause),
+            "ACTION_KIND_RESUME" => Some(Self::Resume),
+            "ACTION_KIND_TEARDOWN" => Some(Self::Teardown),
             _ => None,
         }
     }
@@ -2181,6 +2192,192 @@ impl AlarmKind {
     }
 }
 #[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeployStatus {
+    #[prost(enumeration = "DeployCondition", tag = "1")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::DeployCondition, _, _>")]
+    pub condition: i32,
+    #[prost(enumeration = "Severity", optional, tag = "2")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::Severity, _, _>")]
+    pub severity: ::core::option::Option<i32>,
+    #[prost(string, tag = "3")]
+    pub problem: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub progress: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "5")]
+    pub reasons: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "6")]
+    pub traffic: ::prost::alloc::vec::Vec<GroupShare>,
+    #[prost(string, tag = "7")]
+    pub traffic_summary: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "8")]
+    pub next_move: ::core::option::Option<NextMove>,
+    #[prost(message, repeated, tag = "9")]
+    pub actions: ::prost::alloc::vec::Vec<SuggestedAction>,
+    #[prost(message, repeated, tag = "10")]
+    pub steps_back: ::prost::alloc::vec::Vec<StepBack>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupShare {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub basis_points: u32,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NextMove {
+    #[prost(enumeration = "MoveKind", tag = "1")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::MoveKind, _, _>")]
+    pub kind: i32,
+    #[prost(message, optional, tag = "2")]
+    #[serde(rename = "due_in_ms", serialize_with = "crate::json::milliseconds")]
+    pub due_in: ::core::option::Option<::prost_types::Duration>,
+    #[prost(string, tag = "3")]
+    pub description: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SuggestedAction {
+    #[prost(string, tag = "1")]
+    pub advice: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub action: ::core::option::Option<Action>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepBack {
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    #[prost(uint32, tag = "2")]
+    pub from_basis_points: u32,
+    #[prost(uint32, tag = "3")]
+    pub to_basis_points: u32,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DeployCondition {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    EveryReleaseFailing = 1,
+    NewReleaseWorse = 2,
+    OldReleaseWorse = 3,
+    ServiceDegraded = 4,
+    Progressing = 5,
+    Waiting = 6,
+    Recovering = 7,
+    Paused = 8,
+    Held = 9,
+    Monitoring = 10,
+    Passed = 11,
+    NotAnalyzed = 12,
+    RolledBack = 13,
+    TakenOver = 14,
+}
+impl DeployCondition {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DEPLOY_CONDITION_UNSPECIFIED",
+            Self::EveryReleaseFailing => "DEPLOY_CONDITION_EVERY_RELEASE_FAILING",
+            Self::NewReleaseWorse => "DEPLOY_CONDITION_NEW_RELEASE_WORSE",
+            Self::OldReleaseWorse => "DEPLOY_CONDITION_OLD_RELEASE_WORSE",
+            Self::ServiceDegraded => "DEPLOY_CONDITION_SERVICE_DEGRADED",
+            Self::Progressing => "DEPLOY_CONDITION_PROGRESSING",
+            Self::Waiting => "DEPLOY_CONDITION_WAITING",
+            Self::Recovering => "DEPLOY_CONDITION_RECOVERING",
+            Self::Paused => "DEPLOY_CONDITION_PAUSED",
+            Self::Held => "DEPLOY_CONDITION_HELD",
+            Self::Monitoring => "DEPLOY_CONDITION_MONITORING",
+            Self::Passed => "DEPLOY_CONDITION_PASSED",
+            Self::NotAnalyzed => "DEPLOY_CONDITION_NOT_ANALYZED",
+            Self::RolledBack => "DEPLOY_CONDITION_ROLLED_BACK",
+            Self::TakenOver => "DEPLOY_CONDITION_TAKEN_OVER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DEPLOY_CONDITION_UNSPECIFIED" => Some(Self::Unspecified),
+            "DEPLOY_CONDITION_EVERY_RELEASE_FAILING" => Some(Self::EveryReleaseFailing),
+            "DEPLOY_CONDITION_NEW_RELEASE_WORSE" => Some(Self::NewReleaseWorse),
+            "DEPLOY_CONDITION_OLD_RELEASE_WORSE" => Some(Self::OldReleaseWorse),
+            "DEPLOY_CONDITION_SERVICE_DEGRADED" => Some(Self::ServiceDegraded),
+            "DEPLOY_CONDITION_PROGRESSING" => Some(Self::Progressing),
+            "DEPLOY_CONDITION_WAITING" => Some(Self::Waiting),
+            "DEPLOY_CONDITION_RECOVERING" => Some(Self::Recovering),
+            "DEPLOY_CONDITION_PAUSED" => Some(Self::Paused),
+            "DEPLOY_CONDITION_HELD" => Some(Self::Held),
+            "DEPLOY_CONDITION_MONITORING" => Some(Self::Monitoring),
+            "DEPLOY_CONDITION_PASSED" => Some(Self::Passed),
+            "DEPLOY_CONDITION_NOT_ANALYZED" => Some(Self::NotAnalyzed),
+            "DEPLOY_CONDITION_ROLLED_BACK" => Some(Self::RolledBack),
+            "DEPLOY_CONDITION_TAKEN_OVER" => Some(Self::TakenOver),
+            _ => None,
+        }
+    }
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum MoveKind {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    None = 1,
+    Advance = 2,
+    StepBack = 3,
+    Return = 4,
+    RollBack = 5,
+    Hold = 6,
+    EndMonitoring = 7,
+    TearDown = 8,
+}
+impl MoveKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "MOVE_KIND_UNSPECIFIED",
+            Self::None => "MOVE_KIND_NONE",
+            Self::Advance => "MOVE_KIND_ADVANCE",
+            Self::StepBack => "MOVE_KIND_STEP_BACK",
+            Self::Return => "MOVE_KIND_RETURN",
+            Self::RollBack => "MOVE_KIND_ROLL_BACK",
+            Self::Hold => "MOVE_KIND_HOLD",
+            Self::EndMonitoring => "MOVE_KIND_END_MONITORING",
+            Self::TearDown => "MOVE_KIND_TEAR_DOWN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "MOVE_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "MOVE_KIND_NONE" => Some(Self::None),
+            "MOVE_KIND_ADVANCE" => Some(Self::Advance),
+            "MOVE_KIND_STEP_BACK" => Some(Self::StepBack),
+            "MOVE_KIND_RETURN" => Some(Self::Return),
+            "MOVE_KIND_ROLL_BACK" => Some(Self::RollBack),
+            "MOVE_KIND_HOLD" => Some(Self::Hold),
+            "MOVE_KIND_END_MONITORING" => Some(Self::EndMonitoring),
+            "MOVE_KIND_TEAR_DOWN" => Some(Self::TearDown),
+            _ => None,
+        }
+    }
+}
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MassExpiry {
     #[prost(string, tag = "1")]
@@ -2254,10 +2451,10 @@ pub struct Rollout {
     #[prost(message, optional, tag = "19")]
     #[serde(serialize_with = "crate::json::timestamp")]
     pub step_started_at: ::core::option::Option<::prost_types::Timestamp>,
-    #[prost(bool, tag = "20")]
-    pub can_step_back: bool,
     #[prost(uint32, optional, tag = "22")]
     pub stepped_back_from_basis_points: ::core::option::Option<u32>,
+    #[prost(message, optional, tag = "23")]
+    pub status: ::core::option::Option<DeployStatus>,
 }
 #[derive(serde::Serialize)]
 #[derive(serde::Deserialize)]
@@ -3093,12 +3290,8 @@ pub struct Deploy {
     #[prost(message, repeated, tag = "3")]
     #[serde(serialize_with = "crate::json::weights")]
     pub rollback_weights: ::prost::alloc::vec::Vec<GroupWeight>,
-    #[prost(bool, tag = "4")]
-    pub is_unattended: bool,
-    #[prost(string, tag = "5")]
-    pub summary: ::prost::alloc::string::String,
-    #[prost(string, tag = "6")]
-    pub rollback_summary: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "4")]
+    pub status: ::core::option::Option<DeployStatus>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

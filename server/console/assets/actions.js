@@ -1,6 +1,6 @@
 // Operator actions, each with its API request, CLI equivalent and UI text.
 
-/** @import { Action as SuggestedAction } from 'trimtab-api' */
+/** @import { Action as SuggestedAction, Rollout } from 'trimtab-api' */
 import { share, TOTAL_WEIGHT } from './format.js';
 
 /**
@@ -120,7 +120,7 @@ export const startRollout = (service, group, redeploy) => ({
  * @param {{id?: number, targets: {service: string, canary: string}[]}} rollout Omit `id` to target
  *   the current rollout.
  */
-export function rolloutActions({ id, targets: [{ service, canary }] }) {
+function rolloutActions({ id, targets: [{ service, canary }] }) {
   /** @type {(verb: string, label: string, effect: string) => Action} */
   const control = (verb, label, effect) => ({
     service,
@@ -150,20 +150,30 @@ export function rolloutActions({ id, targets: [{ service, canary }] }) {
     ),
     resume: control('resume', 'Resume', 'The rollout will continue once the current step passes.'),
     promote: /** @type {Action} */ ({ ...promote, guard: 'dry_run' }),
+    promoteAll: /** @type {Action} */ ({
+      ...promote,
+      label: 'Promote to 100%',
+      title: `Promote ${service} ${canary} to 100%`,
+      effect: `${canary} will receive all traffic now, and canary analysis will end.`,
+      body: { ...promote.body, all: true },
+      args: [...promote.args, '--all'],
+    }),
     abort: { ...abort, title, isDestructive: true },
   };
 }
 
 /**
- * Converts an alarm's or error's suggestion to an action, if the console supports it.
+ * Converts the registry's suggestion to an action, if the console supports it.
  * @param {SuggestedAction} suggested
+ * @param {Rollout} [live] The live rollout that the suggestion is about.
  * @returns {Action | undefined}
  */
-export function suggestedAction({ kind, service, target }) {
-  const rollout = rolloutActions({ targets: [{ service, canary: target }] });
+export function suggestedAction({ kind, service, target }, live) {
+  const rollout = rolloutActions({ id: live?.id, targets: [{ service, canary: target }] });
   switch (kind) {
     case 'rollback':
-      return rollBack(service, target);
+      // An abort does the same, but still applies if the rollout moves while the dialog is open.
+      return live ? rollout.abort : rollBack(service, target);
     case 'switch':
       return switchTo(service, target);
     case 'drain':
@@ -172,10 +182,13 @@ export function suggestedAction({ kind, service, target }) {
       return { ...undrain(service, target), label: `Undrain ${target}` };
     case 'start_rollout':
       return startRollout(service, target, false);
+    case 'pause':
+    case 'resume':
     case 'promote':
-      return rollout.promote;
     case 'abort':
-      return rollout.abort;
+      return rollout[kind];
+    case 'promote_all':
+      return rollout.promoteAll;
     default:
       return undefined;
   }

@@ -4,11 +4,11 @@
 /** @import { Alarm, DescribeResponse } from 'trimtab-api' */
 import { suggestedAction } from './actions.js';
 import { ROOT, servicePath } from './api.js';
+import { conditionBadge } from './deploy.js';
 import { actionButton, prose } from './dialog.js';
 import { h } from './dom.js';
 import { label, timeOfDay } from './format.js';
 import { ago, badge, command, icon } from './parts.js';
-import { isFailing } from './rollout.js';
 
 /** @type {Record<string, Tone>} */
 const HEALTH_TONES = { down: 'bad', degraded: 'bad', starting: 'info', healthy: 'good' };
@@ -29,12 +29,11 @@ export function healthBadge(service) {
   const { health, rollout } = service;
   // Reserve red for the root cause so that operators look there first.
   if (health === 'degraded' && likelyCause(service)) return badge('warn', 'Affected');
-  // A held rollout needs an operator, but may have found nothing wrong.
+  // Canary analysis can find a problem before any alarm does, and a hold may mean no problem at all.
   const isOnlyHeld = service.alarms.every(({ kind }) => kind === 'rollout_held');
-  if (health === 'degraded' && isOnlyHeld && rollout && !isFailing(rollout))
+  if (isOnlyHeld && rollout?.status?.problem) return conditionBadge(rollout.status);
+  if (health === 'degraded' && isOnlyHeld && rollout?.state === 'held')
     return badge('warn', 'Rollout held');
-  // A failing canary doesn't raise an alarm while it's under analysis.
-  if (health === 'healthy' && rollout && isFailing(rollout)) return badge('bad', 'Canary failing');
   return badge(HEALTH_TONES[health] ?? 'plain', label(health));
 }
 

@@ -3,10 +3,11 @@
 /** @import { Child } from './dom.js' */
 /** @import { Page } from './frame.js' */
 /** @import { DescribeResponse, Overview, Rollout } from 'trimtab-api' */
-import { rolloutActions } from './actions.js';
+import { suggestedAction } from './actions.js';
 import { parameter, setParameters } from './address.js';
 import { alarmList, hasErrorRateAlarm, healthBadge, likelyCause } from './alarms.js';
 import { ROOT, servicePath } from './api.js';
+import { conditionBadge, summary } from './deploy.js';
 import { actionButton, prose } from './dialog.js';
 import { h } from './dom.js';
 import {
@@ -23,7 +24,7 @@ import {
 } from './format.js';
 import { assignColors, weightBar } from './groups.js';
 import { ago, card, command, empty, facts, pager, searchField, table } from './parts.js';
-import { isFailing, isLive, outlook, rolloutBadge, rolloutState, steps } from './rollout.js';
+import { canaryNames, hasProblem, isLive, steps } from './rollout.js';
 import { changeText } from './service/history.js';
 import { now } from './session.js';
 import { chosenOrder } from './sorting.js';
@@ -104,7 +105,7 @@ export function overviewPage() {
 function headline(overview) {
   if (!overview?.total) return h('div', {}, h('h1', {}, 'Services'));
   const { total, unhealthy, hidden, rollouts } = overview;
-  const failing = rollouts.filter(isFailing).length;
+  const failing = rollouts.filter(hasProblem).length;
   const need = (/** @type {number} */ number) => `${number === 1 ? 'needs' : 'need'} attention`;
   let title = `No alarms across ${plural(total, 'service')}`;
   if (unhealthy) title = `${count(unhealthy)} of ${plural(total, 'service')} ${need(unhealthy)}`;
@@ -137,7 +138,7 @@ function sections(overview, sort) {
         { 'aria-label': 'Services with alarms' },
         unhealthy.map((service) => (isOnlySymptom(service) ? symptom(service) : problem(service))),
       ),
-    offset() === 0 && rolloutList(overview.rollouts, unhealthy),
+    offset() === 0 && rolloutList(overview.rollouts),
     others.length > 0 &&
       card(
         unhealthy.length ? 'Other services' : 'Services',
@@ -298,22 +299,17 @@ function serviceTable(services, changed) {
   return table('Services', COLUMNS, rows, { headings: SORTED, changed });
 }
 
-/** @type {(all: Rollout[], unhealthy: DescribeResponse[]) => Child} */
-function rolloutList(all, unhealthy) {
+/** @type {(all: Rollout[]) => Child} */
+function rolloutList(all) {
   const isRecent = (/** @type {Rollout} */ { changed_at }) =>
     now() - Date.parse(changed_at ?? '') < ENDED_ROLLOUT_SHOWN_MS;
   const rank = (/** @type {Rollout} */ rollout) =>
-    [isFailing(rollout), rollout.state === 'held', isLive(rollout), true].indexOf(true);
+    [hasProblem(rollout), rollout.state === 'held', isLive(rollout), true].indexOf(true);
   const items = all
     .filter((rollout) => isLive(rollout) || isRecent(rollout))
     .filter((rollout) => rollout.targets.some((target) => target.service.includes(search())))
     .sort((a, b) => rank(a) - rank(b))
-    .map((rollout) =>
-      rolloutItem(
-        rollout,
-        unhealthy.some((service) => service.rollout?.id === rollout.id),
-      ),
-    );
+    .map(rolloutItem);
   const collapsed = items.splice(ROLLOUTS_SHOWN);
   return (
     items.length > 0 &&
@@ -332,9 +328,14 @@ function rolloutList(all, unhealthy) {
   );
 }
 
-/** @type {(rollout: Rollout, isServiceUnhealthy: boolean) => Child} */
-function rolloutItem(rollout, isServiceUnhealthy) {
-  const next = outlook(rollout);
+/** @type {(rollout: Rollout) => Child} */
+function rolloutItem(rollout) {
+  const { status } = rollout;
+  if (!status) return null;
+  // A row only has room for the best advice. The service's page has the rest.
+  const [best] = status.actions;
+  const action =
+    isLive(rollout) && best?.advice && best.action && suggestedAction(best.action, rollout);
   return h(
     'li',
     { key: rollout.id },
@@ -345,19 +346,19 @@ function rolloutItem(rollout, isServiceUnhealthy) {
         'div.titled',
         {},
         rollout.targets.map((target) => serviceLink(target.service)),
-        rolloutBadge(rollout, isServiceUnhealthy),
+        conditionBadge(status),
       ),
-      next && h('p', {}, h('strong', {}, next[0]), ` ${next[1]}.`),
-      h('p', {}, rolloutState(rollout)),
-      rollout.message &&
-        h('p', { class: isFailing(rollout) ? 'over' : 'muted' }, prose(rollout.message)),
+      summary(canaryNames(rollout), status),
+      status.reasons.length > 0 &&
+        h('p', { class: status.problem ? 'over' : 'muted' }, prose(status.reasons[0])),
+      best && !best.action && h('p', {}, prose(best.advice)),
     ),
     steps(rollout),
     h(
       'div.actions',
       {},
-      isLive(rollout)
-        ? actionButton(rolloutActions(rollout).abort, isFailing(rollout) ? 'danger' : '')
+      action
+        ? actionButton(action, status.problem && action.isDestructive ? 'danger' : '')
         : h('span.muted', {}, ago(rollout.changed_at)),
     ),
   );

@@ -75,6 +75,8 @@ pub struct Finding {
     pub details: Vec<String>,
     /// For [`Subject::Service`], the release that served all of the traffic, if there is one.
     pub only_release: Option<GroupName>,
+    /// For [`Subject::Service`], whether several releases have traffic and all fail alike.
+    pub affects_every_release: bool,
     /// The healthier release that the subject was compared with.
     pub better: Option<GroupName>,
     /// The release to consider rolling back. Either it performs worse than another release, or the

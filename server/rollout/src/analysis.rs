@@ -17,7 +17,7 @@ use prost::Message;
 use trimtab_load::load::Load;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::summary::Summary;
-use trimtab_proto::internal::v1::ServiceCheckpoint;
+use trimtab_proto::internal::v1::{RequestCount, ServiceCheckpoint};
 use trimtab_proto::v1::{CanaryAnalysis, SignalResult, SignalVerdict};
 use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::name::{GroupName, ServiceName};
@@ -79,6 +79,8 @@ pub(crate) struct Analysis {
     pub(crate) verdict: CanaryAnalysis,
     /// The verdict at the end of the bake.
     pub(crate) bake: Option<CanaryAnalysis>,
+    /// Each release's requests across all steps.
+    totals: Sides<RequestCount>,
 }
 
 /// A signal's per-service state.
@@ -182,6 +184,8 @@ impl Analysis {
             needs_checkpoint: false,
             verdict: checkpoint.analysis.unwrap_or_default(),
             bake: checkpoint.bake,
+            totals: Sides::new(checkpoint.canary_total, checkpoint.control_total)
+                .map(Option::unwrap_or_default),
         }
     }
 
@@ -203,6 +207,8 @@ impl Analysis {
             bake: self.bake.clone(),
             bypassed_group: bypass.group,
             bypass: bypass.message,
+            canary_total: Some(self.totals.canary),
+            control_total: Some(self.totals.control),
         }
     }
 
@@ -240,6 +246,8 @@ impl Analysis {
 
         self.verdict = CanaryAnalysis {
             basis_points: step.share,
+            // An operator mustn't be told that a rollback is safe until this step shows as much.
+            control_problem: std::mem::take(&mut self.verdict.control_problem),
             ..CanaryAnalysis::default()
         };
     }
@@ -300,6 +308,7 @@ impl Analysis {
                 self.record_in_flight_change(&mut interval, plan);
             }
 
+            self.add_to_totals(&interval);
             self.scraped = interval.scraped_loads(canary);
             self.bypass = if plan.allow_bypass {
                 None
@@ -314,6 +323,14 @@ impl Analysis {
             self.needs_checkpoint |= self.durable_state() != state_before;
         }
         self.findings = Some(findings);
+    }
+
+    fn add_to_totals(&mut self, interval: &Interval) {
+        for side in Side::BOTH {
+            let (total, load) = (&mut self.totals[side], &interval.sides[side].load);
+            total.requests = total.requests.saturating_add(load.requests);
+            total.errors = total.errors.saturating_add(load.errors);
+        }
     }
 
     /// Computes each release's change in in-flight requests since the previous interval.

@@ -15,7 +15,7 @@ mod sources;
 
 use trimtab_load::history::History;
 use trimtab_load::service_load::ServiceLoad;
-use trimtab_proto::internal::v1::{Incidents, RolloutCheckpoint, StepProgress};
+use trimtab_proto::internal::v1::{Diagnosis, Incidents, RolloutCheckpoint, StepProgress};
 use trimtab_proto::v1::RolloutCause;
 use trimtab_registry::rollout::{IfNoData, Rollout};
 use trimtab_registry::state::Registry;
@@ -42,6 +42,7 @@ pub struct Analyzer {
     incidents: Incidents,
     highest_step: u32,
     sent_warnings: Vec<RolloutCause>,
+    diagnosis: Diagnosis,
     /// Whether polling callers still use an older route. Traffic is analyzed in the meantime, but
     /// the step's timer doesn't start.
     pub(crate) awaits_callers: bool,
@@ -49,11 +50,20 @@ pub struct Analyzer {
     reason: Reason,
 }
 
+/// The part of a checkpoint that determines a deploy's condition and advice.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Outline {
+    diagnosis: Diagnosis,
+    waits_for: Option<RolloutCause>,
+    has_control_failure: bool,
+}
+
 impl Analyzer {
     /// Resumes analysis from the rollout's checkpoint, using `history` for the baseline.
     pub fn new(rollout: &Rollout, history: &History) -> Self {
         let stored = stored_checkpoint(rollout);
         let sent_warnings = stored.sent_warnings().collect();
+        let diagnosis = stored.diagnosis();
         let mut service_checkpoints = stored.services.into_iter();
         let services = rollout.canaries.iter().map(|canary| {
             let service = canary.service.as_str();
@@ -73,6 +83,7 @@ impl Analyzer {
             incidents: stored.incidents.unwrap_or_default(),
             highest_step: stored.highest_step,
             sent_warnings,
+            diagnosis,
             awaits_callers: false,
             dependency: DependencyWatch::default(),
             reason: Reason::default(),
@@ -173,12 +184,23 @@ impl Analyzer {
             highest_step: self.highest_step,
             sent_warnings: self.sent_warnings.iter().copied().map(i32::from).collect(),
             services: self.services.iter().map(Analysis::checkpoint).collect(),
+            diagnosis: self.diagnosis.into(),
         }
     }
 
     /// Returns whether the last interval changed state that must survive a leader change.
     pub(crate) fn needs_checkpoint(&self) -> bool {
         self.services.iter().any(|service| service.needs_checkpoint)
+    }
+
+    /// Returns what a deploy's status depends on, apart from its figures.
+    pub(crate) fn outline(&self) -> Outline {
+        let progress = &self.progress;
+        Outline {
+            diagnosis: self.diagnosis,
+            waits_for: progress.waits_for.as_ref().map(|finding| finding.cause()),
+            has_control_failure: self.incidents.control_failure.is_some(),
+        }
     }
 
     pub(crate) fn has_baseline(&self) -> bool {

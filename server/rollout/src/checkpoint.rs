@@ -5,27 +5,51 @@ use trimtab_proto::internal::v1::{
     ControlFailure, Incidents, RolloutCheckpoint, RolloutFinding, ServiceCheckpoint, StepProgress,
 };
 use trimtab_proto::v1::{CanaryAnalysis, RolloutCause, SignalVerdict};
-use trimtab_registry::rollout::{Cause, Finding, Rollout};
+use trimtab_registry::rollout::{Cause, Finding, Rollout, State};
 
 use crate::signals::SERVICE;
 
+const CAUSES: [(Cause, RolloutCause); 13] = [
+    (Cause::None, RolloutCause::None),
+    (Cause::Operator, RolloutCause::Operator),
+    (Cause::Check, RolloutCause::Check),
+    (Cause::PauseAt, RolloutCause::PauseAt),
+    (Cause::Analysis, RolloutCause::Analysis),
+    (Cause::CanaryTooSmall, RolloutCause::CanaryTooSmall),
+    (Cause::ControlTooSmall, RolloutCause::ControlTooSmall),
+    (Cause::CanaryGone, RolloutCause::CanaryGone),
+    (Cause::Restored, RolloutCause::Restored),
+    (Cause::ControlWorse, RolloutCause::ControlWorse),
+    (Cause::ServiceWorse, RolloutCause::ServiceWorse),
+    (Cause::NoData, RolloutCause::NoData),
+    (Cause::CanarySuspected, RolloutCause::CanarySuspected),
+];
+
 /// Converts a cause to its protobuf representation.
 pub fn cause_to_wire(cause: Cause) -> RolloutCause {
-    match cause {
-        Cause::None => RolloutCause::None,
-        Cause::Operator => RolloutCause::Operator,
-        Cause::Check => RolloutCause::Check,
-        Cause::PauseAt => RolloutCause::PauseAt,
-        Cause::Analysis => RolloutCause::Analysis,
-        Cause::CanaryTooSmall => RolloutCause::CanaryTooSmall,
-        Cause::ControlTooSmall => RolloutCause::ControlTooSmall,
-        Cause::CanaryGone => RolloutCause::CanaryGone,
-        Cause::Restored => RolloutCause::Restored,
-        Cause::ControlWorse => RolloutCause::ControlWorse,
-        Cause::ServiceWorse => RolloutCause::ServiceWorse,
-        Cause::NoData => RolloutCause::NoData,
-        Cause::CanarySuspected => RolloutCause::CanarySuspected,
+    let known = CAUSES.iter().find(|(known, _)| *known == cause);
+    known.map_or(RolloutCause::Unspecified, |(_, wire)| *wire)
+}
+
+/// Returns the checkpoint to display: the leader's `latest` one if it's available, or else the
+/// stored one. Its progress is unset if it's outdated.
+pub fn current_checkpoint(
+    rollout: &Rollout,
+    latest: Option<RolloutCheckpoint>,
+) -> RolloutCheckpoint {
+    let mut checkpoint = match latest {
+        Some(latest) if rollout.is_open() => latest,
+        _ => stored_checkpoint(rollout),
+    };
+
+    // An operator's action doesn't store a new checkpoint, so the last one could be a minute old.
+    let is_ended_by_operator = !rollout.is_live()
+        && rollout.finding.cause == Cause::Operator
+        && rollout.state() != State::Completed;
+    if is_ended_by_operator || !is_for_current_step(checkpoint.progress(), rollout) {
+        checkpoint.progress = None;
     }
+    checkpoint
 }
 
 /// Returns the checkpoint stored with the rollout's last move.
@@ -70,7 +94,7 @@ pub fn stored_checkpoint(rollout: &Rollout) -> RolloutCheckpoint {
 /// Returns whether `progress` belongs to the rollout's current step.
 ///
 /// Start times are compared too, because a rollout can leave a step and return between checkpoints.
-pub fn is_for_current_step(progress: &StepProgress, rollout: &Rollout) -> bool {
+pub(crate) fn is_for_current_step(progress: &StepProgress, rollout: &Rollout) -> bool {
     progress.step == rollout.step() && progress.started_at_ms == rollout.step_started_at.as_millis()
 }
 
@@ -104,9 +128,18 @@ pub(crate) fn has_verdict(
         .any(|result| result.name == signal && result.verdict() == expected)
 }
 
-pub(crate) fn finding_to_wire(finding: &Finding) -> RolloutFinding {
+pub(crate) fn finding_to_wire(finding: Finding) -> RolloutFinding {
     RolloutFinding {
         cause: cause_to_wire(finding.cause).into(),
-        message: finding.message.clone(),
+        sentences: finding.sentences,
+        ..RolloutFinding::default()
+    }
+}
+
+pub(crate) fn finding_from_wire(finding: &RolloutFinding) -> Finding {
+    let known = CAUSES.iter().find(|(_, wire)| *wire == finding.cause());
+    Finding {
+        cause: known.map_or(Cause::None, |(cause, _)| *cause),
+        sentences: finding.sentences.clone(),
     }
 }

@@ -203,6 +203,7 @@ impl Controller {
                 .iter()
                 .map(|canary| canary.service.as_str());
             let analyzer = &mut tracked.analyzer;
+            let outline_before = analyzer.outline();
             if !rollout.is_under_analysis() {
                 analyzer.record(registry, rollout, &[], now);
             } else if let Some(period) = tracked.cursor.advance(poll, services) {
@@ -232,7 +233,9 @@ impl Controller {
             }
 
             tracked.unsaved_intervals += 1;
-            let has_unsaved_changes = rollout.is_under_analysis() && analyzer.needs_checkpoint();
+            // Alarms and service lists use the stored checkpoint, and must agree with the leader.
+            let has_unsaved_changes = rollout.is_under_analysis()
+                && (analyzer.needs_checkpoint() || analyzer.outline() != outline_before);
             let is_checkpoint_due =
                 has_unsaved_changes || tracked.unsaved_intervals >= INTERVALS_PER_MINUTE;
             if should_propose_now(rollout, next_move, &finding) || is_checkpoint_due {
@@ -303,7 +306,7 @@ impl TrackedRollout {
         let mut checkpoint = self.analyzer.checkpoint();
         let progress = checkpoint.progress.get_or_insert_default();
         if progress.waits_for.is_none() {
-            progress.waits_for = self.teardown_rejection.as_ref().map(finding_to_wire);
+            progress.waits_for = self.teardown_rejection.clone().map(finding_to_wire);
         }
         checkpoint
     }
@@ -376,7 +379,7 @@ fn plan_teardowns(
         return (Move::EndTeardown, Finding::default());
     }
     let warning = format!(
-        "Teardown SKIPPED {}: an instance started after the switch and may be running a new build",
+        "teardown SKIPPED {}: an instance started after the switch and may be running a new build",
         skipped_controls.join(", ")
     );
     (Move::EndTeardown, Finding::new(Cause::None, warning))

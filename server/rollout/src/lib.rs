@@ -9,6 +9,8 @@
 //! 4. `messages.rs` renders the reason as text, and the move is proposed to the registry along with
 //!    a checkpoint from which a new leader can resume.
 //!
+//! [`status`] turns a rollout and its checkpoint into what operators see.
+//!
 //! The crate is deterministic: it has no I/O or randomness, and never reads a clock. Durations are
 //! counted in ticks and intervals.
 //!
@@ -34,11 +36,12 @@ mod settings;
 mod sides;
 mod signals;
 mod statistics;
+pub mod status;
 mod step;
 mod warm_up;
 
 pub use analyzer::Analyzer;
-pub use checkpoint::{cause_to_wire, is_for_current_step, monitors_service, stored_checkpoint};
+pub use checkpoint::{cause_to_wire, current_checkpoint, monitors_service, stored_checkpoint};
 pub use controller::{Controller, Decision, TICK};
 pub use forecast::Forecast;
 pub use metrics::ScrapeTarget;

@@ -6,7 +6,7 @@
 mod errors;
 mod means;
 mod no_data;
-mod reasons;
+pub(crate) mod reasons;
 mod responses;
 pub(crate) mod summary;
 
@@ -14,7 +14,7 @@ use trimtab_proto::v1::{Metric, MetricUnit};
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::plural::pluralize;
 use trimtab_registry::rejection;
-use trimtab_registry::rollout::{Canary, Plan, Rollout};
+use trimtab_registry::rollout::{Canary, Plan, Rollout, join_sentences};
 
 use crate::finding::{Control, Finding, Service};
 use crate::sides::Sides;
@@ -50,7 +50,7 @@ impl<'a> MessageFormatter<'a> {
     }
 
     pub(crate) fn message(&self, findings: &[Finding]) -> String {
-        join(findings.iter().map(|finding| self.format_finding(finding)))
+        join_sentences(findings.iter().map(|finding| self.format_finding(finding)))
     }
 
     fn format_finding(&self, finding: &Finding) -> String {
@@ -106,13 +106,15 @@ impl<'a> MessageFormatter<'a> {
                     Some(detail) => format!("'{signal}:{detail}'"),
                     None => (*signal).to_owned(),
                 };
-                format!("if this is expected, rerun with --ignore {option}")
+                format!("if this is expected, restart or redeploy with --ignore {option}")
             }
             Finding::SuggestHigherThreshold { signal } => format!(
-                "if this is expected, rerun with a higher --threshold for {signal}, or with \
-                 --ignore {signal}"
+                "if this is expected, restart or redeploy with a higher --threshold for {signal}, \
+                 or with --ignore {signal}"
             ),
-            Finding::SuggestDrain(instance) => self.format_drain(instance),
+            Finding::SuggestDrain(instance) => {
+                format!("the instances other than {instance} look healthy")
+            }
             Finding::Stored(message) => message.clone(),
         }
     }
@@ -197,29 +199,6 @@ impl<'a> MessageFormatter<'a> {
             self.full_name, times.canary, times.control, self.control
         )
     }
-
-    fn format_drain(&self, instance: &InstanceId) -> String {
-        let service = self.service;
-        format!(
-            "to continue without this instance, run: trimtab instance drain {service} {instance}"
-        )
-    }
-}
-
-/// Joins sentences, capitalizing all but the first.
-fn join(sentences: impl IntoIterator<Item = String>) -> String {
-    let mut message = String::new();
-    for sentence in sentences {
-        let mut characters = sentence.chars();
-        if !message.is_empty()
-            && let Some(first) = characters.next()
-        {
-            message += ". ";
-            message.extend(first.to_uppercase());
-        }
-        message += characters.as_str();
-    }
-    message
 }
 
 /// Formats a list such as "a, b, c, and 2 more".

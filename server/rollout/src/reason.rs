@@ -1,10 +1,12 @@
 //! Why a rollout moves, waits or is held.
 
 use trimtab_load::causes::{LikelyCause, RecentChange};
+use trimtab_proto::internal::v1::RolloutFinding;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rollout::{self, Cause};
 
 use crate::finding::{Finding, Service};
+use crate::status::next_move::Expected;
 
 /// The explanation for a decision.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -13,6 +15,8 @@ pub struct Reason {
     pub cause: Cause,
     /// What was found, followed by what the rollout does about it.
     pub clauses: Vec<Clause>,
+    /// What the rollout expects to do next if it's waiting and nothing changes.
+    pub(crate) expected: Option<Expected>,
 }
 
 /// One sentence of a [`Reason`]. Shares are in basis points.
@@ -26,23 +30,17 @@ pub enum Clause {
     /// Findings that are probably a symptom of the preceding ones.
     AlsoFound(ServiceName, Vec<Finding>),
     Dependency(LikelyCause, Option<RecentChange>),
-    WaitingForDependency,
-    WaitingAtStep,
-    MayBeWarmingUp,
     BaselineRequired,
     AwaitingCallers,
     AwaitingCheck(u32),
     PlannedPause(u32),
     /// Contains the reason for the step back.
-    AwaitingRecovery(String),
+    AwaitingRecovery(RolloutFinding),
     Recovered,
     Trial,
     StepBackUndone,
     StepBackDidNotHelp,
-    /// The rollout will step back to this share if the problem continues.
-    MayStepBack(u32),
     ControlUntested,
-    AwaitingVerdict,
     SteppedBackTooOften(u32),
     /// A step back is blocked for these reasons.
     StepBackBlocked(Vec<Clause>),
@@ -51,6 +49,8 @@ pub enum Clause {
     ControlWasWorse,
     ControlIsIdle,
     ReportOnly,
+    /// The reason for an earlier move, from the checkpoint.
+    Stored(RolloutFinding),
     /// Preformatted text from the registry or a stored verdict.
     Text(String),
 }
@@ -58,12 +58,32 @@ pub enum Clause {
 impl Reason {
     pub(crate) fn new(cause: Cause, clause: Clause) -> Self {
         let clauses = vec![clause];
-        Self { cause, clauses }
+        Self {
+            cause,
+            clauses,
+            expected: None,
+        }
     }
 
     pub(crate) fn and(mut self, clause: Clause) -> Self {
         self.clauses.push(clause);
         self
+    }
+
+    pub(crate) fn expecting(mut self, expected: Expected) -> Self {
+        self.expected = Some(expected);
+        self
+    }
+
+    /// Returns the findings that the reason is based on, each with its service.
+    pub(crate) fn findings(&self) -> impl Iterator<Item = (&ServiceName, &Finding)> {
+        let found = self.clauses.iter().filter_map(|clause| match clause {
+            Clause::Found(service, findings) | Clause::AlsoFound(service, findings) => {
+                Some((service, findings))
+            }
+            _ => None,
+        });
+        found.flat_map(|(service, findings)| findings.iter().map(move |finding| (service, finding)))
     }
 
     /// Returns whether the reason is an outage that has yet to count as a sustained degradation.
@@ -75,6 +95,10 @@ impl Reason {
 
 impl From<rollout::Finding> for Reason {
     fn from(finding: rollout::Finding) -> Self {
-        Self::new(finding.cause, Clause::Text(finding.message))
+        Self {
+            cause: finding.cause,
+            clauses: finding.sentences.into_iter().map(Clause::Text).collect(),
+            expected: None,
+        }
     }
 }

@@ -136,9 +136,15 @@ pub(crate) fn intervals_for(plan: &Plan, seconds: u32) -> u32 {
 
 /// Formats a number of intervals as a duration, such as "60 s" or "3 min".
 pub(crate) fn describe_time(plan: &Plan, intervals: u32) -> String {
-    match intervals.saturating_mul(interval_seconds(plan)) {
-        seconds @ 120.. => format!("{} min", seconds / 60),
-        seconds => format!("{seconds} s"),
+    format_seconds(interval(plan).saturating_mul(intervals))
+}
+
+/// Formats a duration in its largest unit that gives at least 2, such as "90 s" or "3 h".
+pub(crate) fn format_seconds(duration: Duration) -> String {
+    match duration.as_secs() {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3_600),
     }
 }
 

@@ -23,6 +23,7 @@ pub(crate) mod callers;
 pub(super) mod causes;
 pub(crate) mod certificates;
 pub(crate) mod cluster;
+pub(super) mod deploy_advice;
 pub(super) mod failover;
 mod instances;
 pub(crate) mod mass_expiry;
@@ -31,7 +32,6 @@ pub(crate) mod other_replicas;
 mod pods;
 pub(crate) mod replica;
 pub(crate) mod requests;
-mod rollback_advice;
 pub(crate) mod rollout;
 pub(crate) mod route;
 pub(crate) mod service;
@@ -121,7 +121,7 @@ fn action(verb: Verb, service: &ServiceName, target: &str) -> Option<Action> {
 }
 
 fn command(line: impl Into<String>) -> Option<Action> {
-    Some(advice::command(line.into()))
+    Some(Action::command(line.into()))
 }
 
 #[cfg(test)]

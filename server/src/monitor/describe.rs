@@ -10,7 +10,7 @@ use trimtab_load::load::Load;
 use trimtab_load::rate::Rate;
 use trimtab_load::service_load::{ClusterLoad, ServiceLoad};
 use trimtab_proto::internal::v1::AlarmsResponse;
-use trimtab_proto::v1::{DescribeResponse, GroupStatus, Rollout, ServiceTotals};
+use trimtab_proto::v1::{DescribeResponse, GroupStatus, ServiceTotals};
 use trimtab_registry::group::{GroupState, Tally};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::route::WHOLE;
@@ -44,9 +44,6 @@ pub(super) struct Facts {
     pub(super) acks: Acks,
     pub(super) load: ClusterLoad,
     pub(super) replica_alarms: AlarmsResponse,
-    /// The rollout under analysis, with the leader's latest results. Only set when describing a
-    /// single service.
-    pub(super) analyzed_rollout: Option<Rollout>,
 }
 
 pub(super) struct ServiceFacts {
@@ -76,7 +73,7 @@ impl ServiceState {
     }
 }
 
-/// Describes a service, omitting the instance and caller lists.
+/// Describes a service, omitting its deploy and the instance and caller lists.
 pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeResponse {
     let ServiceFacts {
         name,
@@ -172,8 +169,6 @@ fn describe_routed(
         no_instance_requests: loads.get(&None).map_or(0, |load| load.requests),
         alarms,
         mass_expiries: details.mass_expiries.clone(),
-        rollout: details.stored.rollout.clone(),
-        deploy: details.stored.deploy.clone(),
         ..DescribeResponse::default()
     }
 }

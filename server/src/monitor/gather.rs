@@ -11,9 +11,9 @@ use tonic::Status;
 use trimtab_load::causes::AlarmsByService;
 use trimtab_load::service_load::ClusterLoad;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
-use trimtab_proto::internal::v1::TablePeriod;
+use trimtab_proto::internal::v1::{RolloutCheckpoint, TablePeriod};
 use trimtab_proto::v1::{
-    DescribeAllRequest, DescribeAllResponse, DescribeRequest, DescribeResponse, MassExpiry, Rollout,
+    DescribeAllRequest, DescribeAllResponse, DescribeRequest, DescribeResponse, MassExpiry,
 };
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::service::Service;
@@ -113,7 +113,6 @@ impl Monitor {
 
         Ok(DescribeResponse {
             possibly_stale: facts.possibly_stale,
-            rollout: facts.analyzed_rollout.or(description.rollout),
             ..description
         })
     }
@@ -213,8 +212,8 @@ impl Monitor {
         services
     }
 
-    /// Annotates the alarms in `services` with causes and symptoms. `others` supplies the alarms
-    /// for the remaining services.
+    /// Annotates the alarms in `services` with causes and symptoms, and then adds their deploys.
+    /// `others` supplies the alarms for the remaining services.
     fn explain_incidents(
         &self,
         services: &mut [DescribeResponse],
@@ -228,8 +227,11 @@ impl Monitor {
         let others = others.into_iter().flat_map(|status| &status.services);
         let all_services = others.chain(services.iter());
         let incidents = Incidents::find(all_services, &facts.load.failed_requests, facts.now);
-        for service in services {
+        for (service, ServiceFacts { name, details, .. }) in
+            services.iter_mut().zip(&facts.services)
+        {
             incidents.explain(service, &facts.registry, facts.now);
+            details.stored.deploy.describe(name, service);
         }
     }
 
@@ -256,7 +258,7 @@ impl Monitor {
             registry,
             names,
             revisions,
-            states,
+            mut states,
         } = self.cluster.raft.read(read).await?;
 
         let (table, with_certificates) = match &scope {
@@ -267,8 +269,8 @@ impl Monitor {
             Scope::Named(_) => (TablePeriod::Unspecified, false),
         };
         let first_revision = revisions.first().copied();
-        let ((callers, analyzed_rollout), load, replica_alarms) = tokio::join!(
-            self.callers_and_rollout(&scope, &registry, &names, revisions),
+        let ((callers, checkpoint), load, replica_alarms) = tokio::join!(
+            self.callers_and_checkpoint(&scope, &registry, &names, revisions),
             self.callers.poll_load(Some(&names), table, QUERY_TIMEOUT),
             other_replicas::collect(self, &names, with_certificates),
         );
@@ -280,6 +282,9 @@ impl Monitor {
         // Pages don't list callers, so the revision only matters for `Scope::One`.
         let acks = callers.acks(&names, first_revision.unwrap_or(0));
 
+        if let Some((_, stored)) = states.first_mut() {
+            stored.deploy.latest_checkpoint = checkpoint;
+        }
         let services = self.service_facts(&registry, names, states, &replica_alarms.mass_expiries);
         let facts = Facts {
             services,
@@ -290,25 +295,24 @@ impl Monitor {
             acks,
             load: load.recent(),
             replica_alarms,
-            analyzed_rollout,
         };
         Ok((facts, describe_lock))
     }
 
     /// Queries every replica for the callers of `names`. For a single service, also fetches the
     /// live rollout's analysis from the leader.
-    async fn callers_and_rollout(
+    async fn callers_and_checkpoint(
         &self,
         scope: &Scope,
         registry: &Registry,
         names: &[ServiceName],
         route_revisions: Vec<u64>,
-    ) -> (ClusterAcks, Option<Rollout>) {
+    ) -> (ClusterAcks, Option<RolloutCheckpoint>) {
         let collector = &self.callers.ack_collector;
         match scope {
             Scope::One(name) => tokio::join!(
                 collector.collect(names),
-                self.describe_analyzed_rollout(registry, name)
+                self.latest_checkpoint(registry, name)
             ),
             Scope::Page { .. } | Scope::Named(_) => {
                 (collector.count(names, route_revisions).await, None)

@@ -130,7 +130,8 @@ impl Monitor {
             .flat_map(|service| &service.rollout)
             .map(|rollout| rollout.id)
             .collect();
-        let mut rollouts = self.recent_rollouts(ROLLOUTS_MAX).await;
+        let alarms = service_alarms(&description.services);
+        let mut rollouts = self.recent_rollouts(ROLLOUTS_MAX, &alarms).await;
         rollouts.retain(|rollout| visible_rollout_ids.contains(&rollout.id));
 
         Ok(RegistryStatus {
@@ -263,4 +264,12 @@ impl RegistryStatus {
             at: Some(convert::timestamp(self.at)),
         }
     }
+}
+
+/// Returns the alarms of `services`, which must be sorted by urgency.
+pub(super) fn service_alarms(services: &[DescribeResponse]) -> Vec<Alarm> {
+    let unhealthy = services.iter().take_while(|service| is_unhealthy(service));
+    unhealthy
+        .flat_map(|service| service.alarms.iter().cloned())
+        .collect()
 }

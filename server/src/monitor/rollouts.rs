@@ -10,8 +10,7 @@ use trimtab_proto::internal::v1::{RolloutCheckpoint, RolloutCheckpointsRequest};
 use trimtab_proto::metrics_endpoint;
 use trimtab_proto::v1::get_rollout_request::Key;
 use trimtab_proto::v1::{
-    self, GetRolloutRequest, GetRolloutResponse, ListRolloutsRequest, ListRolloutsResponse,
-    RolloutState,
+    self, Alarm, GetRolloutRequest, GetRolloutResponse, ListRolloutsRequest, ListRolloutsResponse,
 };
 use trimtab_registry::limits::ENDED_ROLLOUTS_MAX;
 use trimtab_registry::name::ServiceName;
@@ -24,6 +23,7 @@ use crate::callers::kind;
 use crate::errors::{from_invalid, from_rejection};
 use crate::monitor::Monitor;
 use crate::monitor::describe_rollout::describe;
+use crate::monitor::overview::service_alarms;
 
 /// Timeout for querying peers while describing a rollout.
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -67,24 +67,22 @@ impl Monitor {
         let stored_rollout = lookup
             .map_err(|rejection| self.unknown_rollout_error(rejection.into(), possibly_stale))?;
 
+        // Commands that follow a rollout ask for it by ID twice a second. Until it has an outcome,
+        // spare them whatever requires querying every replica.
+        let has_outcome = !stored_rollout.is_live() || stored_rollout.is_held();
+        let is_polled = matches!(request.key, Some(Key::Id(_))) && !has_outcome;
+        let alarms = if is_polled {
+            self.cached_alarms()
+        } else {
+            self.current_alarms(stored_rollout).await
+        };
+
         let mut rollout = self
-            .describe_rollouts(&registry, &[stored_rollout], None)
+            .describe_rollouts(&registry, &[stored_rollout], &alarms)
             .await
             .pop();
-
-        // Skip the unreported traffic warning if this request looks like a progress poll: it asks
-        // for the rollout by ID, and the rollout is neither completed nor held. Commands that
-        // follow a rollout poll every second, and computing the warning requires listing every
-        // caller.
-        let is_polled = |rollout: &v1::Rollout| {
-            let has_verdict = matches!(
-                rollout.state(),
-                RolloutState::Completed | RolloutState::Held
-            );
-            matches!(request.key, Some(Key::Id(_))) && !has_verdict
-        };
         if let Some(rollout) = &mut rollout
-            && !is_polled(rollout)
+            && !is_polled
         {
             self.warn_about_unreported_traffic(rollout).await;
         }
@@ -114,30 +112,48 @@ impl Monitor {
         listed.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
 
         Ok(ListRolloutsResponse {
-            rollouts: self.describe_rollouts(&registry, &listed, None).await,
+            rollouts: self
+                .describe_rollouts(&registry, &listed, &self.cached_alarms())
+                .await,
             possibly_stale,
         })
     }
 
     /// Returns up to `limit` live and recent rollouts from local state, newest first.
-    pub(super) async fn recent_rollouts(&self, limit: usize) -> Vec<v1::Rollout> {
+    pub(super) async fn recent_rollouts(&self, limit: usize, alarms: &[Alarm]) -> Vec<v1::Rollout> {
         let registry = self.cluster.raft.registry();
         let mut listed = open_and_recent_rollouts(&registry);
         listed.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
         listed.truncate(limit);
-        self.describe_rollouts(&registry, &listed, None).await
+        self.describe_rollouts(&registry, &listed, alarms).await
     }
 
-    /// Describes the service's rollout if it's under analysis, with the leader's latest results.
-    pub(super) async fn describe_analyzed_rollout(
+    /// Returns the leader's checkpoint for the service's rollout, if one is under analysis.
+    pub(super) async fn latest_checkpoint(
         &self,
         registry: &Registry,
         service: &ServiceName,
-    ) -> Option<v1::Rollout> {
-        let rollout = registry.rollouts().under_analysis(service)?;
-        self.describe_rollouts(registry, &[rollout], Some(service))
-            .await
-            .pop()
+    ) -> Option<RolloutCheckpoint> {
+        let id = registry.rollouts().under_analysis(service)?.id.0;
+        self.leader_checkpoints(vec![id]).await?.remove(&id)
+    }
+
+    /// Returns the services' alarms from the cached status, which may be a few seconds old.
+    pub(crate) fn cached_alarms(&self) -> Vec<Alarm> {
+        let status = self.last_status();
+        status.map_or_else(Vec::new, |status| service_alarms(&status.services))
+    }
+
+    /// Returns the alarms of a rollout's services, or the cached ones if the replicas are slow.
+    async fn current_alarms(&self, rollout: &Rollout) -> Vec<Alarm> {
+        let services = Vec::from_iter(rollout.canaries.iter().map(|canary| canary.service.clone()));
+        match timeout(PEER_TIMEOUT, self.describe_named(&services)).await {
+            Ok(Ok(services)) => services
+                .into_iter()
+                .flat_map(|service| service.alarms)
+                .collect(),
+            Ok(Err(_)) | Err(_) => self.cached_alarms(),
+        }
     }
 
     /// Returns the registry and whether it may be stale.
@@ -178,7 +194,7 @@ impl Monitor {
         &self,
         registry: &Registry,
         rollouts: &[&Arc<Rollout>],
-        only: Option<&ServiceName>,
+        alarms: &[Alarm],
     ) -> Vec<v1::Rollout> {
         let open = rollouts.iter().filter(|rollout| rollout.is_open());
         let mut current = self
@@ -189,7 +205,7 @@ impl Monitor {
             let checkpoint = current
                 .as_mut()
                 .and_then(|checkpoints| checkpoints.remove(&rollout.id.0));
-            let mut description = describe(registry, rollout, checkpoint, only);
+            let mut description = describe(registry, rollout, checkpoint, alarms, None);
             if current.is_none() && rollout.is_live() {
                 let warning = "the leader is unavailable; showing values from the last checkpoint";
                 description.warnings.push(warning.to_owned());

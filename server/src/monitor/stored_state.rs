@@ -3,21 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trimtab_proto::v1::{Alarm, Deploy, DrainedInstance, Rollout, RolloutCause};
+use trimtab_proto::v1::{Alarm, DrainedInstance};
 use trimtab_registry::address_index::{AddressConflict, UnprovenClaim};
 use trimtab_registry::history::{ChangeKind, Provenance};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rejection::TooFewReady;
-use trimtab_registry::rollout::Phase;
 use trimtab_registry::route::Route;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
-use trimtab_rollout::stored_checkpoint;
 
 use crate::convert;
 use crate::monitor::alarms;
+use crate::monitor::describe_deploy::DeployState;
 use crate::monitor::lagging_callers::RevisionAge;
-use crate::monitor::{describe_deploy, describe_rollout};
 
 /// Maximum delay between a guessed route's timestamp and the route's actual creation.
 ///
@@ -40,11 +38,7 @@ pub(crate) struct StoredState {
     pub(crate) gone: BTreeMap<GroupName, Duration>,
     /// Groups being torn down. This includes groups whose state in the view is just "rolled back".
     pub(crate) retiring: Vec<GroupName>,
-    /// See [`Registry::rollback_candidates`].
-    pub(crate) rollback_candidates: BTreeMap<GroupName, Option<TooFewReady>>,
-    /// Whether the canary has all traffic, and its rollout has found the control to be worse.
-    pub(crate) is_rollback_unsafe: bool,
-    pub(crate) deploy: Option<Deploy>,
+    pub(crate) deploy: DeployState,
     pub(crate) has_sources: bool,
     /// Groups that have had a rolling update since the latest route change.
     pub(crate) updated_groups: Vec<String>,
@@ -54,9 +48,6 @@ pub(crate) struct StoredState {
     pub(crate) reported_route: Option<Route>,
     /// Instances drained by operators.
     pub(crate) drained: Vec<DrainedInstance>,
-    /// The latest rollout or bake, as of its last checkpoint. Omitted if the rollout has ended and
-    /// the route has changed since then.
-    pub(crate) rollout: Option<Rollout>,
     /// The live rollout's alarms, or `None` if there is no live rollout.
     pub(crate) rollout_alarms: Option<Vec<Alarm>>,
     pub(crate) bypass_alarm: Option<Alarm>,
@@ -97,35 +88,15 @@ impl StoredState {
             change.kind == ChangeKind::RollingUpdate && change.revision > service.route_revision()
         });
 
-        let rollback_candidates = registry.rollback_candidates(name);
         let rollouts = registry.rollouts();
-        let newest = rollouts
-            .for_service(name)
-            .next()
-            .filter(|rollout| rollout.is_open() || rollout.revision >= service.route_revision());
-
         StoredState {
-            rollout: newest
-                .map(|rollout| describe_rollout::describe(registry, rollout, None, Some(name))),
+            deploy: DeployState::read(registry, service),
             rollout_alarms: rollouts
                 .live(name)
                 .map(|rollout| alarms::rollout::alarms(rollout, service, now)),
-            bypass_alarm: newest
+            bypass_alarm: rollouts
+                .under_analysis(name)
                 .and_then(|rollout| alarms::rollout::bypass_alarm(rollout, service)),
-            deploy: describe_deploy::describe(
-                service,
-                &rollback_candidates,
-                newest.is_some_and(|rollout| rollout.phase == Phase::Monitoring),
-            ),
-            rollback_candidates,
-            is_rollback_unsafe: newest.is_some_and(|rollout| {
-                let checkpoint = stored_checkpoint(rollout);
-                rollout.has_all_traffic()
-                    && (checkpoint.control_failure().is_some()
-                        || checkpoint
-                            .sent_warnings()
-                            .any(|cause| cause == RolloutCause::ControlWorse))
-            }),
             has_sources: registry.has_owning_source(name),
             updated_groups: updates
                 .filter_map(|change| change.subject.clone())

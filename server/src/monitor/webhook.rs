@@ -131,7 +131,10 @@ impl Deliveries {
                     .contains(&event::rollout_subject(rollout))
             {
                 let cluster_id = monitor.cluster.raft.cluster_id();
-                events.push(Event::from_rollout(cluster_id, &registry, rollout, next));
+                let alarms = monitor.cached_alarms();
+                events.push(Event::from_rollout(
+                    cluster_id, &registry, rollout, next, &alarms,
+                ));
             }
         }
         events

@@ -12,7 +12,7 @@ use trimtab_registry::name::GroupName;
 use trimtab_registry::notice::Verb;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
-use trimtab_rollout::stored_checkpoint;
+use trimtab_rollout::status;
 
 use crate::advice;
 use crate::monitor::alarms::requests;
@@ -109,23 +109,12 @@ pub(crate) fn worse_control_warnings(
 }
 
 fn worse_control_warning(before: &Registry, change: &RouteChange) -> Option<String> {
-    let rollout = before.rollouts().for_service(&change.service).next()?;
-    if !rollout.is_under_analysis() {
-        return None;
-    }
-
-    let mut canaries = rollout
-        .canaries
-        .iter()
-        .zip(stored_checkpoint(rollout).services);
-    let (_, checkpoint) = canaries.find(|(canary, _)| {
-        canary.service == change.service && weight_delta(change, &canary.group) < 0
-    })?;
-
-    let problem = checkpoint.analysis?.control_problem;
-    if problem.is_empty() {
-        return None;
-    }
+    let service = before.service(&change.service)?;
+    let mut losing = service
+        .groups()
+        .filter(|group| weight_delta(change, &group.name) < 0);
+    let problem =
+        losing.find_map(|group| status::control_problem(before, service, &group.name, None))?;
     Some(format!("this could make things worse: {problem}"))
 }
 
@@ -136,10 +125,10 @@ pub(crate) fn failing_target_warnings(
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     for change in changes {
-        let status = services
+        let described = services
             .iter()
-            .find(|status| status.service == change.service.as_str());
-        for alarm in status.iter().flat_map(|status| &status.alarms) {
+            .find(|service| service.service == change.service.as_str());
+        for alarm in described.iter().flat_map(|service| &service.alarms) {
             let gains_weight = alarm
                 .group
                 .parse()

@@ -1,8 +1,9 @@
 //! Rejects tearing down a release that may soon be needed for a rollback.
 
 use tonic::Status;
-use trimtab_proto::v1::{Alarm, AlarmKind, DescribeRequest};
+use trimtab_proto::v1::{Alarm, DescribeRequest};
 use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_rollout::status::blocks_teardown;
 
 use crate::errors::overridable_rejection;
 use crate::operations::Operations;
@@ -52,12 +53,7 @@ impl Operations {
         };
         let status = self.monitor.describe(request).await?;
 
-        Ok(status.alarms.into_iter().find(|alarm| match alarm.kind() {
-            AlarmKind::HighErrorRate => true,
-            AlarmKind::ReleaseHighErrorRate | AlarmKind::ReleaseHighLatency => {
-                alarm.group == group.as_str()
-            }
-            _ => false,
-        }))
+        let mut alarms = status.alarms.into_iter();
+        Ok(alarms.find(|alarm| blocks_teardown(alarm, group)))
     }
 }

@@ -103,7 +103,7 @@ fn spawn_decision(operations: Arc<Operations>, decision: Decision, tasks: &mut J
                 rollout = command.id.0,
                 to = ?command.to,
                 cause = ?command.finding.cause,
-                reason = command.finding.message.as_str(),
+                reason = command.finding.message().as_str(),
                 "rollout transition selected"
             );
 
@@ -261,7 +261,7 @@ async fn services_with_lagging_pollers(
 async fn propose(operations: Arc<Operations>, command: MoveRollout) {
     let rollout = command.id.0;
     let to = command.to;
-    let reason = command.finding.message.clone();
+    let reason = command.finding.message();
     debug!(
         term = command.term,
         from_revision = command.from.0,

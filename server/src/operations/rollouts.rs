@@ -136,7 +136,7 @@ impl Operations {
         let registry = self.cluster.raft.registry();
         let descriptions = self
             .monitor
-            .describe_rollouts(&registry, &[rollout], None)
+            .describe_rollouts(&registry, &[rollout], &self.monitor.cached_alarms())
             .await;
         let mut description = descriptions.into_iter().next().unwrap_or_default();
 

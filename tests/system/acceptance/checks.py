@@ -45,10 +45,14 @@ def await_rolled_back(fixture, limit, reason=""):
 
 
 def await_held(fixture, limit, reason, share=None):
-    """Waits for a hold whose message contains `reason`, ignoring holds for other reasons."""
+    """Waits for a hold whose status contains `reason`, ignoring holds for other reasons."""
 
     def has_reason():
-        return reason in fixture.reaches(["held"], limit, share)["message"]
+        rollout = fixture.reaches(["held"], limit, share)
+        commands = [
+            each["action"]["command"] for each in rollout["status"]["actions"] if each["action"]
+        ]
+        return any(reason in text for text in [rollout["message"], *commands])
 
     until(f"a hold for: {reason}", limit, has_reason, interval=2.0)
 

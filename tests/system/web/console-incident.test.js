@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
-import { launchBrowser, live, openPage } from './browser.js';
+import { launchBrowser, openPage } from './browser.js';
 import { Registry, until } from './processes.js';
 
 let registry, browser, origin;
@@ -59,10 +59,11 @@ test('a bake that fails after the switch is explained', async (t) => {
     assert.equal(await card.getByRole('list', { name: 'Steps' }).count(), 0);
   });
 
-  await t.test('the first line says what happens next', async () => {
+  await t.test('the card starts with the problem, and says what happens next', async () => {
     await card.getByText('stepped back from 100%').waitFor();
-    const firstLine = await card.getByRole('paragraph').first().textContent();
-    assert.match(firstLine, /traffic (moves|may move) back to v1|v2 may be rolled back/i);
+    await card.getByRole('paragraph').first().getByText('v2 is doing worse than v1').waitFor();
+    await card.getByText(/v2 has \d+% of traffic, and v1 has \d+%/).waitFor();
+    await card.getByText(/will step back to|will be rolled back/).waitFor();
   });
 
   await t.test('the charts label the switch and the step back', async () => {
@@ -81,59 +82,4 @@ test('a bake that fails after the switch is explained', async (t) => {
     });
     assert.equal(lines, 1);
   });
-});
-
-test('the outlook only promises what the rollout can do', async (t) => {
-  const page = await openPage(t, browser, origin);
-  await live(page);
-  const outlook = ({ service = 'inconclusive', problem = '', plan, ...fields }) =>
-    page.evaluate(
-      async (rollout) => (await import('/assets/rollout.js')).outlook(rollout)?.join(' '),
-      {
-        state: 'progressing',
-        cause: 'service_worse',
-        step: 5,
-        stepped_back_from_basis_points: null,
-        plan: { step_time_ms: 60_000, ...plan },
-        targets: [
-          {
-            canary: 'v2',
-            controls: ['v1'],
-            analysis: {
-              control_problem: problem,
-              signals: [service, 'pass'].map((verdict) => ({
-                name: 'service',
-                verdict,
-                metrics: [],
-              })),
-            },
-          },
-        ],
-        ...fields,
-      },
-    );
-
-  const steppedBack = { step: 4, stepped_back_from_basis_points: 10_000 };
-  for (const [rollout, expected] of [
-    [{}, /^Traffic starts moving back to v1 within about 60 s if this continues/],
-    [{ plan: { step_time_ms: 1000 } }, /within about 12 s/],
-    [{ service: 'fail' }, /^Traffic starts moving back to v1 if this continues and v1 can take/],
-    [steppedBack, /^More traffic moves back to v1 within about 2 min/],
-    [{ ...steppedBack, step: 0 }, /^v2 may be rolled back if it's at fault/],
-    [{ ...steppedBack, step: 0, service: 'fail' }, /^Stepping back hasn't fixed the service/],
-    [{ ...steppedBack, service: 'pass' }, /^v2 regains traffic if/],
-    [{ ...steppedBack, service: 'pass', cause: 'analysis' }, /^Traffic may move back to v1 if/],
-    [{ plan: { report_only: true } }, /^No automatic rollback because --report-only/],
-    [{ problem: 'v1 is failing' }, /^No automatic rollback while v1 is doing worse/],
-    [{ state: 'held' }, /^Waiting for you to roll back or promote/],
-    [{ state: 'held', ...steppedBack, step: 0, service: 'fail' }, /rolling back may not fix it/],
-    [{ state: 'held', cause: 'analysis', service: 'pass' }, /^Can't tell whether v2 is healthy/],
-    [{ state: 'held', problem: 'v1 is failing' }, /but v1 is doing worse than v2$/],
-    [{ state: 'paused' }, /^Paused until you resume .* v2 can still be rolled back/],
-    [{ state: 'completed', can_step_back: true, service: 'pass' }, /^Traffic starts moving back/],
-  ])
-    assert.match(await outlook(rollout), expected);
-
-  assert.equal(await outlook({ cause: 'none', service: 'pass' }), undefined);
-  assert.equal(await outlook({ state: 'rolled_back', service: 'fail' }), undefined);
 });

@@ -21,7 +21,7 @@ use super::screen::Screen;
 use super::{CART, CATALOG, FRONTEND};
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_count;
-use crate::output::rollout::{has_ended, sentences, share};
+use crate::output::rollout::{has_ended, share};
 
 /// Timeout for each expected event. Generous, because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -244,7 +244,12 @@ impl Scenario<'_> {
         })
         .await?;
 
-        let reason = sentences(&rollout).next().unwrap_or_default();
+        let reason = rollout
+            .status()
+            .reasons
+            .first()
+            .map(String::as_str)
+            .unwrap_or_default();
         let outcome = if rollout.state() == RolloutState::Completed {
             "passed canary analysis and now receives 100% of traffic".to_owned()
         } else {

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal};
 
 use tokio::time::Instant;
-use trimtab_proto::v1::{Rollout, SignalVerdict};
+use trimtab_proto::v1::Rollout;
 
 use super::verdict;
 use crate::context::Context;
@@ -12,7 +12,7 @@ use crate::output::live::LiveRegion;
 use crate::output::rollout::{description, summary};
 use crate::output::{Output, heartbeat};
 
-/// Logs to stderr when the step, state or cause changes, or the signals start or stop failing. On a
+/// Logs to stderr when the step, state or cause changes, or a problem starts or ends. On a
 /// terminal, also draws a live status screen below the log.
 #[derive(Debug)]
 pub(super) struct Progress {
@@ -117,14 +117,7 @@ fn is_same_position(a: &Rollout, b: &Rollout) -> bool {
     a.step == b.step
         && a.state() == b.state()
         && a.cause() == b.cause()
-        && has_failed_signal(a) == has_failed_signal(b)
-}
-
-fn has_failed_signal(rollout: &Rollout) -> bool {
-    let analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
-    analyses
-        .flat_map(|analysis| &analysis.signals)
-        .any(|signal| signal.verdict() == SignalVerdict::Fail)
+        && a.status().problem == b.status().problem
 }
 
 #[cfg(test)]
@@ -133,14 +126,13 @@ mod tests {
     use crate::testing::rollout;
 
     #[test]
-    fn failing_signal_is_reported_but_new_figures_are_not() {
+    fn problem_is_reported_but_new_figures_are_not() {
         let before = rollout();
         let mut after = rollout();
         after.message = "the overall error rate of catalog was 40.1%".into();
         assert!(is_same_position(&before, &after));
 
-        let analysis = after.targets[0].analysis.as_mut().unwrap();
-        analysis.signals[0].set_verdict(SignalVerdict::Fail);
+        after.status.as_mut().unwrap().problem = "catalog is degraded".into();
         assert!(!is_same_position(&before, &after));
     }
 }

@@ -7,8 +7,8 @@ use trimtab_proto::v1::{Rollout, RolloutState};
 
 use super::verdict;
 use crate::output::format::{author, format_age};
-use crate::output::rollout::{description, is_bake, is_failing_since_completion, noun};
-use crate::output::table::{DIM, NOTICE, PLAIN, wrapped};
+use crate::output::rollout::{description, is_bake, noun};
+use crate::output::table::{DIM, NOTICE, wrapped};
 
 use self::analysis::Detail;
 
@@ -25,16 +25,12 @@ pub(super) fn render(rollout: &Rollout, uses_tls: bool, detail: Detail) -> Strin
 
     text += &render_steps(rollout);
     // A completed rollout shows its bake's verdicts, which would contradict a current problem.
-    if !is_failing_since_completion(rollout) {
+    if rollout.state() != RolloutState::Completed || rollout.status().problem.is_empty() {
         for target in &rollout.targets {
             text += &analysis::render(rollout, target, detail);
         }
     }
 
-    if rollout.can_step_back {
-        let when = "automatic if the whole service degrades within an hour and before teardown";
-        text += &wrapped("step back:", PLAIN, when);
-    }
     text + &render_warnings(rollout)
 }
 
@@ -56,10 +52,7 @@ fn render_steps(rollout: &Rollout) -> String {
     }
 
     let steps = &rollout.plan().steps_basis_points;
-    let current = match rollout.state() {
-        RolloutState::Completed => Some(steps.len()),
-        _ => rollout.step.map(|step| step as usize),
-    };
+    let current = rollout.step.map(|step| step as usize);
 
     let mut text = String::new();
     for (index, share) in steps.iter().chain([&TOTAL_BASIS_POINTS]).enumerate() {
@@ -83,8 +76,6 @@ fn render_warnings(rollout: &Rollout) -> String {
 
 #[cfg(test)]
 mod tests {
-    use trimtab_proto::v1::RolloutCause;
-
     use super::*;
     use crate::output::table::WIDTH;
     use crate::testing::rollout;
@@ -127,20 +118,13 @@ service: there is no baseline
     }
 
     #[test]
-    fn failing_completed_rollout_shows_no_passes_or_teardown() {
+    fn failing_completed_rollout_shows_no_passes() {
         let mut rollout = rollout();
         rollout.set_state(RolloutState::Completed);
-        rollout.can_step_back = true;
-        rollout.targets[0].basis_points = TOTAL_BASIS_POINTS;
-        assert!(plain(&rollout).contains("trimtab teardown"));
+        assert!(plain(&rollout).contains("pass:"));
 
-        rollout.set_cause(RolloutCause::ServiceWorse);
-        let shown = plain(&rollout);
-        assert!(shown.contains("trimtab rollback"), "{shown}");
-        assert!(
-            !shown.contains("trimtab teardown") && !shown.contains("pass:"),
-            "{shown}"
-        );
+        rollout.status.as_mut().unwrap().problem = "catalog is degraded".into();
+        assert!(!plain(&rollout).contains("pass:"));
     }
 
     #[test]
@@ -149,7 +133,8 @@ service: there is no baseline
         rollout.targets[0].canary = "v42-2026-12-23-build-4711".into();
         rollout.targets[0].controls = vec!["v41-2026-12-22-build-4710".into(); 2];
         rollout.targets.push(rollout.targets[0].clone());
-        rollout.message = "the canary is slower than the limit. ".repeat(4);
+        let reason = "the canary is slower than the limit. ".repeat(4);
+        rollout.status.as_mut().unwrap().reasons = vec![reason];
         let shown = plain(&rollout);
         // Commands are never wrapped, so that they can be pasted.
         let is_command = |line: &&str| line.trim_start().starts_with("trimtab ");

@@ -11,8 +11,9 @@ use super::screen;
 use super::screen::analysis::Detail;
 use crate::context::Context;
 use crate::error::CliError;
+use crate::output::deploy::style;
 use crate::output::format::format_age;
-use crate::output::rollout::{canaries, has_ended, state, style};
+use crate::output::rollout::{canaries, has_ended};
 use crate::output::table::{BAD, Cell, Table, wrapped};
 use crate::refresh;
 
@@ -100,7 +101,7 @@ fn render_list(rollouts: &[Rollout]) -> String {
         table.row([
             rollout.id.to_string().into(),
             canaries(rollout).into(),
-            Cell::styled(state(rollout), style(rollout)),
+            Cell::styled(&rollout.status().progress, style(rollout.status())),
             format_age(rollout.started_at()).into(),
         ]);
     }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use trimtab_admin::AdminClient;
 use trimtab_admin::rollout::RolloutKey;
 use trimtab_client::registry::DEFAULT_TIMEOUT;
-use trimtab_proto::v1::{Alarm, AlarmKind, Rollout, RolloutState, RolloutTarget};
+use trimtab_proto::v1::{Rollout, RolloutState};
 
 use super::check::{CheckArgs, CheckRunner, Freshness};
 use super::progress::Progress;
@@ -20,7 +20,6 @@ use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_seconds;
 use crate::output::rollout::{awaited_step, has_ended, is_bake, noun, release};
-use crate::replaced;
 use crate::signals::shutdown_requested;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -241,10 +240,6 @@ fn has_outcome(rollout: &Rollout) -> bool {
 async fn report_outcome(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
     let print_result = print(context, rollout);
     let context = context.for_next_change();
-    // After a rollback, the alarms take a few seconds to catch up with the traffic.
-    if rollout.state() != RolloutState::RolledBack {
-        warn_about_alarms(&context, rollout).await;
-    }
     let confirm = async || confirmation::wait_for_callers(&context, rollout, Instant::now()).await;
 
     // Only return a print error if the rollout succeeded. If the rollout failed, the exit code must
@@ -267,28 +262,6 @@ async fn report_outcome(context: &Context, rollout: &Rollout) -> Result<(), CliE
     };
     let message = format!("the {} {problem}", noun(rollout));
     Err(CliError::new(reason, message))
-}
-
-/// Warns if a service is failing as a whole. Canary analysis only compares releases, so it can pass
-/// a canary during an outage that affects them equally.
-///
-/// Errors are ignored because the verdict stands either way.
-async fn warn_about_alarms(context: &Context, rollout: &Rollout) {
-    let admin = context.admin.clone().with_timeout(replaced::CHECK_TIMEOUT);
-    for RolloutTarget { service, .. } in &rollout.targets {
-        let status = admin.describe(service).await.unwrap_or_default();
-        for alarm in status.alarms.iter().filter(|alarm| is_outage(alarm)) {
-            let warning = format!("{}. Details: trimtab status {service}", alarm.message);
-            context.output.warn(&warning);
-        }
-    }
-}
-
-fn is_outage(alarm: &Alarm) -> bool {
-    matches!(
-        alarm.kind(),
-        AlarmKind::HighErrorRate | AlarmKind::ServiceDown
-    )
 }
 
 /// Builds the error for an interrupted or timed-out wait.

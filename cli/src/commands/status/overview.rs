@@ -10,7 +10,7 @@ use super::service::{latency_cell, ready_cell};
 use super::{HIDDEN_AFTER, callers_cell, error_cell, rate_cell, rollout_line};
 use crate::output::alarm;
 use crate::output::format::format_count;
-use crate::output::rollout::{has_ended, summary};
+use crate::output::rollout::has_ended;
 use crate::output::route::route_line;
 use crate::output::table::{BAD, Cell, DIM, NOTICE, PLAIN, Table, with_command, wrapped};
 
@@ -159,7 +159,7 @@ fn lines_below_row(status: &DescribeResponse) -> String {
     if let Some(rollout) = &status.rollout
         && is_recent(rollout)
     {
-        text.push_str(&rollout_line("  ", rollout, &summary(rollout)));
+        text.push_str(&rollout_line("  ", rollout));
     }
 
     // Omit alarms that are symptoms of another service's failure. This service's row already shows

@@ -5,20 +5,19 @@ use std::time::{Duration, SystemTime};
 
 use trimtab_admin::percent::Percent;
 use trimtab_proto::v1::{
-    DescribeResponse, DrainedInstance, GroupState, GroupStatus, InstanceDetail, RolloutCause,
-    RolloutState,
+    Alarm, Deploy, DeployStatus, DescribeResponse, DrainedInstance, GroupState, GroupStatus,
+    InstanceDetail,
 };
 use trimtab_registry::plural::pluralize;
 
 use super::{error_cell, rollout_line};
 use crate::output::format::{author, format_age, format_count, format_duration};
 use crate::output::instance::status_cell;
-use crate::output::rollout::summary;
 use crate::output::route::route_line;
 use crate::output::table::{
     BAD, Cell, DIM, GOOD, NOTICE, PLACEHOLDER, PLAIN, Table, with_command, wrapped,
 };
-use crate::output::{alarm, route, rules};
+use crate::output::{alarm, deploy, route, rules};
 
 /// Maximum number of entries in each list of instances or response statuses.
 const LIST_LENGTH_MAX: usize = 5;
@@ -51,25 +50,19 @@ fn render_header(status: &DescribeResponse) -> String {
         text.push_str(&wrapped("policy:", PLAIN, &overrides));
     }
 
-    if let Some(deploy) = &status.deploy {
-        let style = if deploy.is_unattended { NOTICE } else { PLAIN };
-        text.push_str(&wrapped("deploy:", style, &deploy.summary));
-
-        let command = format!("trimtab rollback {} {}", status.service, deploy.group);
-        let effect = format!("`{command}` {}", deploy.rollback_summary);
-        text.push_str(&wrapped("rollback:", PLAIN, &effect));
-    }
-
     if let Some(rollout) = &status.rollout {
-        // Say what a rollout is waiting for. If it's held, its alarm already gives the reason.
-        let is_waiting = rollout.state() == RolloutState::Progressing
-            || (rollout.can_step_back
-                && !matches!(rollout.cause(), RolloutCause::None | RolloutCause::NoData));
-        let mut line = summary(rollout);
-        if is_waiting && !rollout.message.is_empty() {
-            line.extend([": ", &rollout.message]);
-        }
-        text.push_str(&rollout_line("", rollout, &line));
+        text.push_str(&rollout_line("", rollout));
+        text.push_str(&render_deploy_details(rollout.status(), &status.alarms));
+    }
+    if let Some(Deploy {
+        group,
+        status: Some(deploy),
+        ..
+    }) = &status.deploy
+    {
+        let summary = deploy::summary(group, deploy);
+        text.push_str(&wrapped("deploy:", deploy::style(deploy), &summary));
+        text.push_str(&render_deploy_details(deploy, &status.alarms));
     }
     text.push_str(&render_caller_summary(status));
     text.push_str(&alarm::list(&status.alarms));
@@ -77,6 +70,18 @@ fn render_header(status: &DescribeResponse) -> String {
         text.push_str(&wrapped("warning:", NOTICE, warning));
     }
     text
+}
+
+/// Renders a deploy's reasons, except for those that `alarms` will give, and then its advice.
+fn render_deploy_details(deploy: &DeployStatus, alarms: &[Alarm]) -> String {
+    let is_new = |reason: &&String| {
+        let mut given = alarms
+            .iter()
+            .flat_map(|alarm| alarm.details.iter().chain([&alarm.message]));
+        !given.any(|given| given.eq_ignore_ascii_case(reason))
+    };
+    let reasons = deploy.reasons.iter().filter(is_new);
+    String::from_iter(reasons.map(|reason| deploy::line(reason))) + &deploy::render_advice(deploy)
 }
 
 /// Renders the group table and its notes.

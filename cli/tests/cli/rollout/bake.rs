@@ -69,12 +69,18 @@ fn verdict_mentions_an_outage_that_affects_both_releases() {
     });
 
     let done = releases.expect(0, "bake catalog v2 --for 6s");
-    let warning = [
+    assert!(
+        done.stdout
+            .starts_with("Every release of catalog is failing\n"),
+        "{}",
+        done.stdout
+    );
+    let verdict = [
+        "v2 passed at 20%",
         "requests to catalog failed",
-        "every release is failing",
-        "trimtab status catalog",
+        "Look for a shared dependency",
     ];
-    assert_contains_in_order(&done.stderr, &warning);
+    assert_contains_in_order(&done.stdout, &verdict);
 
     // The alarm points at the change that came before it.
     releases.expect(0, "canary catalog v2 --share 10%");
@@ -148,14 +154,64 @@ fn held_bake_warns_against_rolling_back_to_a_shrunken_release() {
     for done in [held, timed_out] {
         let printed = done.stdout + &done.stderr;
         let advice = [
-            "v1 may be too small",
-            "Restore",
+            "Scale up catalog v1 before rolling back",
             "in steps",
             "roll back anyway",
         ];
         assert_contains_in_order(&printed, &advice);
         assert_eq!(printed.matches("trimtab rollback").count(), 1, "{printed}");
         assert!(!printed.contains("rollout abort"), "{printed}");
+    }
+}
+
+#[test]
+fn held_alarm_gives_the_same_advice_as_the_verdict() {
+    let releases = Releases::new(CATALOG);
+    let address = unused_address().to_string();
+    let old_machine = releases.registry.register("catalog", "v1", "old", &address);
+    releases.expect(0, "canary catalog v2 --share 50%");
+    old_machine.terminate();
+    let faults = Faults {
+        failed_percent: 30,
+        ..Faults::default()
+    };
+    let _caller = Caller::start(&releases, CATALOG, faults);
+    releases.expect(HELD, "bake catalog v2 --for 30s --report-only");
+
+    let best = &releases.rollout()["status"]["actions"][0];
+    assert_contains_in_order(&best["advice"].to_string(), &["Scale up catalog v1"]);
+    let status = releases.json("status catalog");
+    for kind in ["rollout_held", "release_high_error_rate"] {
+        let mut alarms = status["alarms"].as_array().unwrap().iter();
+        let alarm = alarms.find(|alarm| alarm["kind"] == kind).unwrap();
+        assert_eq!(
+            [&alarm["advice"], &alarm["action"]],
+            [&best["advice"], &best["action"]]
+        );
+    }
+}
+
+#[test]
+fn advice_to_continue_without_data_works_as_printed() {
+    let options = "--threshold latency=1.5x --ignore success-rate:/shop.Cart/Get --allow-bypass";
+    for start in [
+        "bake catalog v2 --for 2s --report-only",
+        "rollout start catalog v2 --steps 10%,50% --step-time 1s --bake 2s --teardown-after 1h",
+    ] {
+        let releases = Releases::new(CATALOG);
+        releases.expect(0, "canary catalog v2");
+        releases.expect(HELD, &format!("{start} {options}"));
+        let held = releases.rollout();
+
+        // These tests don't use a shell.
+        let line = held["status"]["actions"][0]["action"]["command"]
+            .as_str()
+            .unwrap();
+        releases.expect(0, &line.strip_prefix("trimtab ").unwrap().replace('\'', ""));
+
+        let mut plan = held["plan"].clone();
+        plan["if_no_data"] = json!("continue");
+        assert_eq!(releases.rollout()["plan"], plan);
     }
 }
 

@@ -129,7 +129,8 @@ fn status_shows_an_unattended_canary_and_its_rollback_target() {
     let lines = [
         "deploy: v2 is at 25%",
         "Nothing is analyzing it",
-        "rollback: `trimtab rollback catalog v2` would restore v1 100%",
+        "To analyze it: trimtab bake catalog v2",
+        "To roll back to v1: trimtab rollback catalog v2",
     ];
     assert_contains_in_order(&releases.expect(0, "status catalog").stdout, &lines);
 }

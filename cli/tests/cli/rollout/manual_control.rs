@@ -129,7 +129,7 @@ fn only_rollback_or_hotfix_can_change_weights_during_rollout() {
     releases.expect(0, "rollout start catalog v2 --redeploy");
     assert_contains_in_order(&releases.expect(0, "switch catalog v3").stderr, &ends);
     let ended = releases.expect(ROLLED_BACK, "rollout wait catalog");
-    assert_contains_in_order(&ended.stdout, &["v2 rolled back", "v2 has no traffic"]);
+    assert_contains_in_order(&ended.stdout, &["v2 rolled back", "v3 has all traffic"]);
     assert_contains_in_order(&ended.stderr, &["the rollout did not succeed"]);
     assert_eq!(releases.weights("catalog"), only("v3"));
 }
@@ -140,7 +140,11 @@ fn abort_without_a_ready_control_needs_force() {
     releases.expect(0, "rollout start catalog v2");
     assert_eq!(releases.instances.remove(0).terminate(), Some(0));
     let printed = releases.expect(0, "rollout status catalog").stdout;
-    assert_contains_in_order(&printed, &["v1 may be too small to take all traffic"]);
+    assert_contains_in_order(
+        &printed,
+        &["99% but no ready instances", "Start instances of v1"],
+    );
+    assert!(!printed.contains("trimtab rollback"), "{printed}");
     releases.expect_error(3, "not_ready", "rollout abort catalog");
     releases.expect(0, "rollout abort catalog --force");
 }

@@ -150,7 +150,7 @@ fn alarm_on_control_or_only_release_does_not_recommend_rollback() {
     assert_eq!(alarm("high_error_rate")["severity"], "critical");
 
     let printed = releases.expect(0, "rollout status catalog").stdout;
-    assert_contains_in_order(&printed, &["Rolling back may be harmful"]);
+    assert_contains_in_order(&printed, &["Rolling back may be unsafe"]);
     for command in ["rollback catalog", "rollout abort catalog"] {
         let warned = releases.expect(0, &format!("{command} --dry-run")).stderr;
         assert_contains_in_order(
@@ -185,8 +185,9 @@ fn release_without_traffic_is_held_and_raises_alarm() {
     let held = releases.expect(HELD, start);
     let printed = [
         "v2 held at 50%",
-        "rollout promote catalog",
+        "--restart --if-no-data continue",
         "trimtab rollback",
+        "rollout promote catalog",
     ];
     assert_contains_in_order(&held.stdout, &printed);
     let status = releases.expect(0, "rollout status catalog").stdout;

@@ -92,7 +92,7 @@ fn events_arrive_in_order_despite_failures_and_leader_change() {
     let last = next("rollout.rolled_back", "204");
     assert_contains_in_order(
         last["text"].as_str().unwrap(),
-        &["catalog v2 was rolled back at 10%"],
+        &["catalog v2 was rolled back from 10%"],
     );
     assert_eq!(last["data"]["rollout"]["state"], "rolled_back");
     assert!(!last.to_string().contains("secret"), "{last}");

@@ -66,7 +66,7 @@ def commit_before_teardown(run):
             cart.await_share(name, 50)
             cart.patch_status(promoteFull=True)
             cart.await_end(run, "Healthy", version)
-            cart.await_event(f"Not analyzed: {third}")
+            cart.await_event(f"NotAnalyzed: {third}")
         else:
             cart.await_end(run, "Degraded", shipped)
         requests.require_none_to(old_version)

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde_json::json;
 use trimtab_proto::v1::{
-    Alarm, Deploy, GroupStatus, GroupWeight, Instance, InstanceDetail, InstanceOrigin,
-    InstanceStatus, Rollout, RolloutPlan, RolloutTarget, Route, RouteChange,
+    Alarm, Deploy, DeployStatus, GroupStatus, GroupWeight, Instance, InstanceDetail,
+    InstanceOrigin, InstanceStatus, Rollout, RolloutPlan, RolloutTarget, Route, StepBack,
 };
 
 use super::*;
@@ -101,6 +101,10 @@ impl Case {
         self
     }
 
+    fn status(&mut self) -> &mut DeployStatus {
+        self.service.rollouts[0].status.get_or_insert_default()
+    }
+
     /// Clears Argo's pause and sets its stable and new releases.
     fn moved_to(mut self, stable: &str, new: &str) -> Self {
         (self.argo.stable, self.argo.new, self.argo.pause) = (release(stable), release(new), None);
@@ -146,27 +150,36 @@ fn bad_release_aborts_argo_and_only_a_new_pause_retries_it() {
 }
 
 #[test]
+fn release_that_degrades_after_completing_gets_a_warning() {
+    let mut case = at(100).with(RolloutState::Completed);
+    case.status().set_severity(Severity::Error);
+    case.status().problem = "catalog is degraded".to_owned();
+
+    let [event] = &decide(&case.argo, &case.service).events[..] else {
+        panic!("expected one Event");
+    };
+    assert!(event.is_warning && event.reason == "Degraded", "{event:?}");
+    assert!(
+        event.message.starts_with("catalog is degraded. "),
+        "{event:?}"
+    );
+}
+
+#[test]
 fn each_step_back_has_its_own_event() {
     let mut case = at(50).with(RolloutState::Progressing);
-    // The first change predates the rollout, and the second is its first step.
-    let shares = [50, 25, 5, 100, 90, 50, 1, 50, 1];
-    let changes = (ID..)
-        .zip(shares.windows(2))
-        .map(|(revision, pair)| RouteChange {
-            revision,
-            before: at(pair[0]).service.status.route,
-            after: at(pair[1]).service.status.route,
-            reason: "stepped back: errors rose".to_owned(),
-            ..RouteChange::default()
-        });
-    case.service.history = changes.collect();
-    case.service.history.reverse();
+    let steps = (ID..).zip([(100, 90), (90, 50), (50, 1), (50, 1)]);
+    case.status().steps_back = Vec::from_iter(steps.map(|(revision, (from, to))| StepBack {
+        revision,
+        from_basis_points: 100 * from,
+        to_basis_points: 100 * to,
+        reason: "errors rose".to_owned(),
+    }));
 
     let mut events = decide(&case.argo, &case.service).events;
     events.retain(|event| event.reason == "SteppedBack");
-    let expected = [90, 50, 1, 1].map(|share| {
-        format!("new now receives {share}% of traffic. The rollout stepped back: errors rose")
-    });
+    let expected = ["100% to 90%", "90% to 50%", "50% to 1%", "50% to 1%"]
+        .map(|shares| format!("new stepped back from {shares}: errors rose"));
     assert!(
         events.iter().map(|event| &event.message).eq(&expected),
         "{events:?}"

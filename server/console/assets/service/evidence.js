@@ -2,23 +2,13 @@
 
 /** @import { Child } from '../dom.js' */
 /** @import { DescribeResponse, Metric, SignalResult, Rollout } from 'trimtab-api' */
-import { rolloutActions } from '../actions.js';
-import { actionButton, prose, warnings } from '../dialog.js';
+import { adviceList, conditionBadge, summary } from '../deploy.js';
+import { prose, warnings } from '../dialog.js';
 import { h } from '../dom.js';
-import {
-  author,
-  bytes,
-  count,
-  duration,
-  label,
-  latency,
-  NO_VALUE,
-  percent,
-  share,
-} from '../format.js';
+import { author, bytes, count, label, latency, NO_VALUE, percent, share } from '../format.js';
 import { groupName, weightBar } from '../groups.js';
-import { ago, badge, card, notice } from '../parts.js';
-import { isBake, isLive, outlook, rolloutBadge, rolloutState, steps } from '../rollout.js';
+import { ago, badge, card } from '../parts.js';
+import { canaryNames, isBake, isLive, steps } from '../rollout.js';
 
 /** @type {Record<string, import('../parts.js').Tone>} */
 const TONES = { pass: 'good', inconclusive: 'warn', fail: 'bad' };
@@ -26,43 +16,21 @@ const TONES = { pass: 'good', inconclusive: 'warn', fail: 'bad' };
 /** @type {Record<string, (value: number) => string>} */
 const UNITS = { bytes, count, ratio: percent, milliseconds: latency };
 
-/** @type {(rollout: Rollout, status: DescribeResponse) => Child} */
-export function rolloutCard(rollout, { service, route, alarms }) {
-  const [{ analysis, can_roll_back, controls }] = rollout.targets;
-  const next = outlook(rollout);
+/** @type {(rollout: Rollout, service: DescribeResponse) => Child} */
+export function rolloutCard(rollout, { service, route }) {
+  const { status } = rollout;
+  if (!status) return null;
   const by = author(rollout);
   return card(
     isBake(rollout) ? 'Bake' : 'Rollout',
-    rolloutBadge(rollout, alarms.length > 0),
+    conditionBadge(status),
     h(
       'div.card-body',
       {},
-      h(
-        'div.rollout-state',
-        {},
-        next && h('p', {}, h('strong', {}, next[0]), ` ${next[1]}.`),
-        h('p', {}, next ? rolloutState(rollout) : h('strong', {}, rolloutState(rollout))),
-      ),
+      h('div.rollout-state', {}, summary(canaryNames(rollout), status)),
       (isLive(rollout) && steps(rollout)) || weightBar(service, route),
-      h('div.actions', {}, buttons(rollout)),
-      rollout.message && h('p', {}, prose(rollout.message)),
-      isLive(rollout) &&
-        analysis?.control_problem &&
-        notice('warn', `Rolling back may be unsafe: ${analysis.control_problem}.`),
-      isLive(rollout) &&
-        !can_roll_back &&
-        notice(
-          'warn',
-          `Too few instances are ready in ${controls.join(' + ')} to handle a full rollback.`,
-        ),
-      rollout.can_step_back &&
-        h(
-          'p',
-          {},
-          'Until teardown, the rollout will step back if the whole service degrades within an hour.',
-        ),
-      rollout.teardown_in_ms !== null &&
-        h('p', {}, `The control will be torn down in ${duration(rollout.teardown_in_ms)}.`),
+      adviceList(status, isLive(rollout) ? rollout : undefined),
+      status.reasons.length > 0 && h('p', {}, prose(status.reasons.join('. '))),
       warnings(rollout.warnings),
       h(
         'p.muted',
@@ -74,22 +42,6 @@ export function rolloutCard(rollout, { service, route, alarms }) {
       ),
       signalDetails(rollout),
     ),
-  );
-}
-
-/** @param {Rollout} rollout */
-function buttons(rollout) {
-  const { pause, resume, promote, abort } = rolloutActions(rollout);
-  /** @type {Record<string, (typeof pause)[]>} */
-  const byState = {
-    starting: [abort],
-    progressing: [pause, promote, abort],
-    held: [pause, promote, abort],
-    paused: [resume, promote, abort],
-    completed: rollout.targets[0].can_roll_back ? [abort] : [],
-  };
-  return byState[rollout.state]?.map((action) =>
-    actionButton(action, action === abort ? 'caution' : ''),
   );
 }
 

@@ -3,6 +3,7 @@
 /** @import { Child } from '../dom.js' */
 /** @import { DescribeResponse, GroupStatus } from 'trimtab-api' */
 import { rollBack, setShare, startRollout } from '../actions.js';
+import { adviceList, summary, tone } from '../deploy.js';
 import { actionButton } from '../dialog.js';
 import { h } from '../dom.js';
 import {
@@ -98,14 +99,13 @@ function directRequests({ route, window_ms }, { name, direct_requests: requests 
 }
 
 /** @param {DescribeResponse} status */
-function deployNotice({ deploy, rollout }) {
-  if (!deploy) return null;
-  // The rollout card already describes this deploy.
-  if (rollout?.targets[0].canary === deploy.group && !deploy.is_unattended) return null;
-  return notice(
-    deploy.is_unattended ? 'warn' : 'info',
-    `Latest deploy: ${deploy.summary}. Rolling it back ${deploy.rollback_summary}.`,
-  );
+function deployNotice({ deploy }) {
+  // A deploy with a rollout has no status of its own, because the rollout's card shows that.
+  if (!deploy?.status) return null;
+  const { status } = deploy;
+  // Each group's row already has a rollback button.
+  const actions = status.actions.filter(({ action }) => action?.kind !== 'rollback');
+  return notice(tone(status), summary(deploy.group, status), adviceList({ ...status, actions }));
 }
 
 /** @param {DescribeResponse} status */

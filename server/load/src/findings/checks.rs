@@ -273,11 +273,11 @@ impl RequestWindow<'_> {
             unambiguous,
             no_instance,
         } = self.service_rates();
-        let is_high = |rate: Rate| {
-            rate.faults >= FAILURES_MIN
-                && rate.fraction() >= ERROR_RATE_THRESHOLD
+        let is_significant = |rate: Rate| {
+            rate.fraction() >= ERROR_RATE_THRESHOLD
                 && !is_within_noise(rate.faults, rate.requests, HEALTHY_ERROR_RATE)
         };
+        let is_high = |rate: Rate| rate.faults >= FAILURES_MIN && is_significant(rate);
         let is_unusual = all.fraction() > NORMAL_ERROR_RATE_MAX
             || all.is_significantly_above(self.service.prior_error_rate);
         let is_elevated = is_high(unambiguous) || (is_high(all) && is_unusual);
@@ -300,14 +300,16 @@ impl RequestWindow<'_> {
                 .map(|(_, load)| Rate::from_requests(load)),
         );
         let fails_like_the_others = |rate: &Rate| {
-            is_high(*rate)
+            // A small canary has too few requests for the usual minimum number of errors.
+            is_significant(*rate)
                 && !rates
                     .iter()
                     .any(|other| rate.is_significantly_above(*other))
         };
         let mut details = Vec::new();
-        if rates.len() > 1 && rates.iter().all(fails_like_the_others) {
-            message += "; every release is failing";
+        let affects_every_release = rates.len() > 1 && rates.iter().all(fails_like_the_others);
+        if affects_every_release {
+            message.insert_str(0, "every release is failing: ");
             details.push(
                 "Look for a shared dependency that's down, or that a new release is overloading"
                     .to_owned(),
@@ -317,6 +319,7 @@ impl RequestWindow<'_> {
         Some(Finding {
             details,
             only_release: self.only_release(),
+            affects_every_release,
             ..Finding::new(Subject::Service, message)
         })
     }
@@ -338,6 +341,7 @@ impl Finding {
             message,
             details: Vec::new(),
             only_release: None,
+            affects_every_release: false,
             better: None,
             suspect: None,
             is_recent: true,

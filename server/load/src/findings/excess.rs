@@ -230,6 +230,7 @@ impl RequestWindow<'_> {
                 "The rate isn't significantly below {threshold_percent:.1}% yet"
             )],
             only_release,
+            affects_every_release: false,
             better: better.cloned(),
             suspect,
             is_recent: false,

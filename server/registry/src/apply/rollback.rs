@@ -49,40 +49,20 @@ impl RollbackMode {
 }
 
 impl Registry {
-    /// Returns the groups that can be rolled back without `force`, each with the capacity shortage
-    /// that its rollback would cause, if any.
-    ///
-    /// As in a rollout, a shortage means less than 75% of the required capacity.
-    pub fn rollback_candidates(
-        &self,
-        name: &ServiceName,
-    ) -> BTreeMap<GroupName, Option<TooFewReady>> {
-        let mut candidates = BTreeMap::new();
-        let Ok((service, current)) = self.service_and_route(name, None) else {
-            return candidates;
-        };
-        if service.groups().count() < 2 {
-            return candidates;
-        }
+    /// Returns the group that rolling back `group` would leave with less than 75% of the capacity
+    /// it needs, if there is one.
+    pub fn rollback_shortage(&self, name: &ServiceName, group: &GroupName) -> Option<TooFewReady> {
+        let (service, current) = self.service_and_route(name, None).ok()?;
+        let undo = Undo::Group(Some(group.clone()));
+        let new = plan(service, current, &undo, RollbackMode::Guarded)
+            .ok()?
+            .new?;
 
-        let tallies = service.tally();
-        let guard = CapacityGuard::new(service, current, &tallies);
-        for group in service.groups() {
-            let undo = Undo::Group(Some(group.name.clone()));
-            let Ok(RoutePlan { new: Some(new), .. }) =
-                plan(service, current, &undo, RollbackMode::Guarded)
-            else {
-                continue;
-            };
-
-            // Skip the capacity check on failover: the other region's capacity is unknown, and the
-            // operator has opted in to using it.
-            let shortage = guard
-                .severe_shortage(&new.route.weights)
-                .filter(|_| !fails_over(service, &new.route, Some(&group.name)));
-            candidates.insert(group.name.clone(), shortage);
+        // The other region's capacity is unknown, and the operator has opted in to using it.
+        if fails_over(service, &new.route, Some(group)) {
+            return None;
         }
-        candidates
+        CapacityGuard::new(service, current, &service.tally()).severe_shortage(&new.route.weights)
     }
 }
 

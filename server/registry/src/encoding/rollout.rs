@@ -232,7 +232,7 @@ enumeration!(IfNoData {
 
 message!(Finding {
     1 cause: u32 = [uint32],
-    2 message: String = [string],
+    2 sentences: Vec<String> = [string, repeated],
 });
 
 enumeration!(Cause {

@@ -129,11 +129,9 @@ impl Service {
         let control = canary.control_names();
         let service = &canary.service;
         let capacity_advice = self.capacity_advice(&canary.controls, needed);
-        let message = format!(
-            "{service} {control} would be unable to handle a rollback: {problem}. \
-             {capacity_advice}"
-        );
-        Err(Finding::new(Cause::ControlTooSmall, message))
+        let message =
+            format!("{service} {control} would be unable to handle a rollback: {problem}");
+        Err(Finding::new(Cause::ControlTooSmall, message).and(capacity_advice))
     }
 
     /// Checks that there is a running control to compare the canary with.
@@ -150,14 +148,12 @@ impl Service {
 
         let Canary { service, group, .. } = canary;
         let control = canary.control_names();
-        let mut message = format!(
-            "{service} {control} has no ready instances to compare {group} with. Start instances \
-             of {control}"
-        );
+        let problem = format!("{service} {control} has no ready instances to compare {group} with");
+        let mut advice = format!("start instances of {control}");
         if self.capacity_of(std::slice::from_ref(group)) > 0 {
-            message += &format!(", or promote {group} to 100% if it fixes the outage");
+            advice += &format!(", or promote {group} to 100% if it fixes the outage");
         }
-        Err(Finding::new(Cause::ControlTooSmall, message))
+        Err(Finding::new(Cause::ControlTooSmall, problem).and(advice))
     }
 
     /// Describes how many more instances `groups` need to reach a ready capacity of `needed`.
@@ -176,10 +172,10 @@ impl Service {
             groups.contains(instance.group()) && instance.status() == Status::Starting
         });
         if let Some(problem) = starting.find_map(|instance| instance.problem()) {
-            return format!("It needs {missing}. {problem}");
+            return format!("it needs {missing}. {problem}");
         }
         format!(
-            "It needs {missing}. Load-based autoscalers won't add any, so keep both releases at \
+            "it needs {missing}. Load-based autoscalers won't add any, so keep both releases at \
              a fixed size during a rollout"
         )
     }
@@ -227,7 +223,7 @@ impl Service {
     /// Builds the finding for a canary whose ready capacity is below `needed`.
     fn canary_too_small(&self, canary: &Canary, problem: &str, needed: u64) -> Finding {
         let advice = self.capacity_advice(std::slice::from_ref(&canary.group), needed);
-        Finding::new(Cause::CanaryTooSmall, format!("{problem}. {advice}"))
+        Finding::new(Cause::CanaryTooSmall, problem).and(advice)
     }
 }
 

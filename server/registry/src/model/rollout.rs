@@ -130,8 +130,8 @@ pub enum Cause {
 pub struct Finding {
     /// The machine-readable cause.
     pub cause: Cause,
-    /// A human-readable explanation, without a final period.
-    pub message: String,
+    /// The explanation, most important first. Each starts in lowercase and has no final period.
+    pub sentences: Vec<String>,
 }
 
 /// An operator action on a rollout.
@@ -310,11 +310,39 @@ impl Canary {
 }
 
 impl Finding {
-    /// Creates a finding.
-    pub fn new(cause: Cause, message: impl Into<String>) -> Self {
-        let message = message.into();
-        Self { cause, message }
+    /// Creates a finding with one sentence.
+    pub fn new(cause: Cause, sentence: impl Into<String>) -> Self {
+        let sentences = vec![sentence.into()];
+        Self { cause, sentences }
     }
+
+    /// Adds a sentence.
+    #[must_use]
+    pub fn and(mut self, sentence: impl Into<String>) -> Self {
+        self.sentences.push(sentence.into());
+        self
+    }
+
+    /// Returns the explanation as one string, without a final period.
+    pub fn message(&self) -> String {
+        join_sentences(&self.sentences)
+    }
+}
+
+/// Joins sentences with periods, capitalizing all but the first.
+pub fn join_sentences(sentences: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let mut message = String::new();
+    for sentence in sentences {
+        let mut characters = sentence.as_ref().chars();
+        if !message.is_empty()
+            && let Some(first) = characters.next()
+        {
+            message += ". ";
+            message.extend(first.to_uppercase());
+        }
+        message += characters.as_str();
+    }
+    message
 }
 
 /// Formats the action as its CLI subcommand.

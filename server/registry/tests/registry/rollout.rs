@@ -162,7 +162,7 @@ fn first_step_waits_with_a_reason_if_the_control_cannot_take_its_share() {
         .unwrap_err();
     assert_eq!(reason.cause, Cause::ControlTooSmall);
     assert!(
-        reason.message.starts_with("s v1 is not ready for 99%"),
+        reason.message().starts_with("s v1 is not ready for 99%"),
         "{reason:?}"
     );
 
@@ -214,7 +214,7 @@ fn shrunken_control_blocks_steps_above_25_percent_until_promoted() {
     );
     world.apply(&update_rollout(Action::PromoteAll)).unwrap();
     assert_eq!(world.summary(), "completed: v2=10000");
-    let message = &world.rollout().finding.message;
+    let message = &world.rollout().finding.message();
     assert!(message.contains("without a verdict"), "{message}");
 }
 

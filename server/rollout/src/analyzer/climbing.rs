@@ -20,16 +20,21 @@ const COLLECTION_BAKES_MAX: u32 = 12;
 impl Analyzer {
     /// Returns whether the step has had enough intervals with traffic.
     pub(super) fn is_step_complete(&self, rollout: &Rollout) -> bool {
+        self.intervals_left(rollout) == 0 && self.has_full_windows(rollout)
+    }
+
+    pub(super) fn intervals_left(&self, rollout: &Rollout) -> u32 {
         let mut needed_intervals = self.planned_intervals(rollout);
         if rollout.phase.detour().is_some() {
             needed_intervals = needed_intervals.min(REPEATED_STEP_MAX);
         }
-        self.counted_intervals() >= needed_intervals && self.has_full_windows(rollout)
+        needed_intervals.saturating_sub(self.counted_intervals())
     }
 
-    /// Returns whether the step's planned duration has elapsed.
-    pub(super) fn is_overdue(&self, rollout: &Rollout) -> bool {
-        self.progress.elapsed_intervals >= self.planned_intervals(rollout)
+    /// Returns the intervals until the step's planned duration has elapsed.
+    pub(super) fn until_overdue(&self, rollout: &Rollout) -> u32 {
+        self.planned_intervals(rollout)
+            .saturating_sub(self.progress.elapsed_intervals)
     }
 
     /// Returns whether a low-traffic service just needs more time to collect enough requests.
@@ -49,14 +54,16 @@ impl Analyzer {
     /// Returns whether this leader has observed `LONG_WINDOW` intervals of the step. A step shorter
     /// than that must have been observed for its full length.
     pub(super) fn has_full_windows(&self, rollout: &Rollout) -> bool {
-        self.has_observed(self.planned_intervals(rollout).min(LONG_WINDOW))
+        self.until_observed(self.planned_intervals(rollout).min(LONG_WINDOW)) == 0
     }
 
-    /// Returns whether this leader has observed `count` intervals of the step in every service.
-    pub(super) fn has_observed(&self, count: u32) -> bool {
-        self.services
+    /// Returns the intervals until this leader has observed `count` of the step in every service.
+    pub(super) fn until_observed(&self, count: u32) -> u32 {
+        let observed = self
+            .services
             .iter()
-            .all(|service| service.clock().observed_intervals >= count)
+            .map(|service| service.clock().observed_intervals);
+        count.saturating_sub(observed.min().unwrap_or(count))
     }
 
     fn planned_intervals(&self, rollout: &Rollout) -> u32 {

@@ -1,5 +1,6 @@
 //! Runs the decision table, and converts its action into a move for the registry.
 
+use trimtab_proto::internal::v1::{Diagnosis, RolloutFinding};
 use trimtab_proto::v1::RolloutCause;
 use trimtab_registry::rollout::{Cause, Finding, Move, Phase, Rollout};
 use trimtab_registry::state::Registry;
@@ -7,10 +8,22 @@ use trimtab_registry::state::Registry;
 use super::Analyzer;
 use crate::analysis::Analysis;
 use crate::assessment::Classification;
-use crate::checkpoint::finding_to_wire;
 use crate::moves::{self, Action, ActionWithReason, Inputs};
 use crate::reason::{Clause, Reason};
+use crate::status::next_move::Expected;
 use crate::step::{INTERVALS_PER_MINUTE, LONG_WINDOW};
+
+/// What the decision table makes of an interval.
+struct Evaluation {
+    action: Action,
+    reason: Reason,
+    /// The problem with a control, if one is worse than its canary.
+    worse_control: Option<Reason>,
+    diagnosis: Diagnosis,
+    lacks_data: bool,
+    /// What is expected to follow if the action leaves the rollout at this step.
+    expected: Option<Expected>,
+}
 
 impl Analyzer {
     /// Decides the rollout's next move. Call once per interval.
@@ -42,10 +55,22 @@ impl Analyzer {
             return stay;
         }
 
-        let ((action, reason), worse_control) = self.evaluate_table(registry, rollout);
+        let Evaluation {
+            action,
+            reason,
+            worse_control,
+            diagnosis,
+            lacks_data,
+            expected,
+        } = self.evaluate_table(registry, rollout);
         let is_waiting = matches!(action, Action::Wait(_) | Action::Hold);
         let waits_for = is_waiting.then_some(&reason);
-        self.progress.waits_for = waits_for.map(|reason| finding_to_wire(&reason.render(rollout)));
+        self.diagnosis = diagnosis;
+        self.progress.waits_for = waits_for.map(|reason| RolloutFinding {
+            lacks_data,
+            ..reason.render_wait(rollout)
+        });
+        self.progress.next_move = expected.map(|expected| expected.render(rollout));
         if let Some(reason) = self.end_of_monitoring(registry, rollout, waits_for) {
             return (Move::Finalize, reason);
         }
@@ -69,8 +94,7 @@ impl Analyzer {
 
         // A step that waits too long is held. Only count waiting time after the step's planned
         // duration has elapsed.
-        let is_collecting = reason.cause == Cause::Analysis && self.is_collecting_requests(rollout);
-        let is_overdue = self.is_overdue(rollout) && !is_collecting;
+        let is_overdue = self.until_wait_counts(rollout, &reason) == Some(0);
         if is_waiting && is_overdue && !rollout.is_paused() {
             self.progress.waited_intervals += 1;
         }
@@ -156,13 +180,14 @@ impl Analyzer {
             .any(|classification| classification >= Classification::WorseUnderLoad)
     }
 
-    /// Runs the decision table and returns its action. If a control is worse than its canary, the
-    /// second value describes the control's problem.
-    fn evaluate_table(
-        &self,
-        registry: &Registry,
-        rollout: &Rollout,
-    ) -> (ActionWithReason, Option<Reason>) {
+    /// Returns the intervals until waiting for `reason` starts to count toward a hold, or `None`
+    /// while a low-traffic step is still collecting requests.
+    fn until_wait_counts(&self, rollout: &Rollout, reason: &Reason) -> Option<u32> {
+        let is_collecting = reason.cause == Cause::Analysis && self.is_collecting_requests(rollout);
+        (!is_collecting).then(|| self.until_overdue(rollout))
+    }
+
+    fn evaluate_table(&self, registry: &Registry, rollout: &Rollout) -> Evaluation {
         let blocker = |action| find_blocker(registry, rollout, action);
         let has_control_capacity = rollout.canaries.iter().all(|canary| {
             let service = registry.service(&canary.service);
@@ -177,10 +202,12 @@ impl Analyzer {
                 .iter()
                 .flat_map(|service| &service.findings)
                 .collect(),
-            is_overdue: self.is_overdue(rollout),
+            is_overdue: self.until_overdue(rollout) == 0,
+            intervals_left: self.intervals_left(rollout),
             is_complete: self.is_step_complete(rollout),
-            has_minute_of_data: self.has_observed(INTERVALS_PER_MINUTE)
-                || self.progress.elapsed_intervals >= LONG_WINDOW,
+            until_minute_of_data: self
+                .until_observed(INTERVALS_PER_MINUTE)
+                .min(LONG_WINDOW.saturating_sub(self.progress.elapsed_intervals)),
             awaits_callers: !self.has_started() && rollout.is_live(),
             dependency: self.dependency.suspect(),
             progress: &self.progress,
@@ -189,7 +216,29 @@ impl Analyzer {
             has_control_capacity,
             blocker: &blocker,
         };
-        (moves::decide(&inputs), inputs.worse_control())
+        let (action, reason) = moves::decide(&inputs);
+
+        let expected = reason.expected.or_else(|| match action {
+            Action::Run if rollout.is_live() => Some(Expected::Advance(inputs.intervals_left)),
+            Action::Run => Some(Expected::EndMonitoring(
+                self.monitoring_intervals_left(rollout),
+            )),
+            Action::Hold | moves::WAIT_INDEFINITELY => Some(Expected::Nothing),
+            Action::Wait(limit) => {
+                let left = limit.saturating_sub(self.progress.waited_intervals);
+                let until_counting = self.until_wait_counts(rollout, &reason);
+                Some(inputs.expected_hold(until_counting.map(|first| first + left)))
+            }
+            _ => None,
+        });
+        Evaluation {
+            action,
+            worse_control: inputs.worse_control(),
+            diagnosis: inputs.diagnosis(&reason),
+            lacks_data: inputs.lacks_data(&reason),
+            expected,
+            reason,
+        }
     }
 }
 

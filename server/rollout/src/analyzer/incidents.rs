@@ -112,7 +112,7 @@ impl Analyzer {
 
     pub(super) fn record_step_back(&mut self, rollout: &Rollout, reason: &Reason) {
         let incidents = &mut self.incidents;
-        incidents.step_back_reason = reason.render(rollout).message;
+        incidents.step_back_reason = Some(reason.render_wait(rollout));
         if reason.is_outage() {
             // The limit keeps a lost proposal from being counted twice.
             let steps_back = moves::recent_steps_back(rollout, incidents);
@@ -121,7 +121,7 @@ impl Analyzer {
     }
 
     pub(super) fn record_trial(&mut self, rollout: &Rollout, reason: &Reason) {
-        self.incidents.step_back_reason = reason.render(rollout).message;
+        self.incidents.step_back_reason = Some(reason.render_wait(rollout));
         self.incidents.control_failure = None;
     }
 
@@ -131,8 +131,8 @@ impl Analyzer {
         let is_trial = matches!(rollout.phase, Phase::OnTrial(_))
             || earlier.is_some_and(|earlier| earlier.is_trial);
 
-        let message = problem.render(rollout).message;
-        self.incidents.step_back_reason = message.clone();
+        let message = problem.render(rollout).message();
+        self.incidents.step_back_reason = Some(problem.render_wait(rollout));
         self.incidents.control_failure = Some(ControlFailure { message, is_trial });
     }
 }

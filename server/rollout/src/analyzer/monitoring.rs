@@ -37,7 +37,7 @@ impl Analyzer {
         (cannot_analyze || !registry.has_controls_available(rollout)).then(Reason::default)
     }
 
-    fn monitoring_intervals_left(&self, rollout: &Rollout) -> u32 {
+    pub(super) fn monitoring_intervals_left(&self, rollout: &Rollout) -> u32 {
         let since_shipping = self
             .services
             .iter()

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{MessageFormatter, format_exclusion, format_values, join, millis, truncated_list};
+use super::{MessageFormatter, format_exclusion, format_values, millis, truncated_list};
 use crate::finding::{Caveat, Mean, Quantity};
 
 impl MessageFormatter<'_> {
@@ -48,13 +48,9 @@ impl MessageFormatter<'_> {
             } => {
                 let latency = millis(*instance_ms);
                 let peers = millis(*peer_ms);
-                join([
-                    format!(
-                        "instance {instance} averages {latency}, against {peers} for the \
-                         other instances"
-                    ),
-                    self.format_drain(instance),
-                ])
+                format!(
+                    "instance {instance} averages {latency}, against {peers} for the other instances"
+                )
             }
             Caveat::OnlySlowestInstance => {
                 "latency is within the threshold without the slowest instance".into()

@@ -1,8 +1,9 @@
 //! Messages about signals that can't be evaluated.
 
 use trimtab_registry::plural::pluralize;
+use trimtab_registry::rollout::join_sentences;
 
-use super::{MessageFormatter, join};
+use super::MessageFormatter;
 use crate::finding::{MetricsGap, NoData, QueryError, ScrapeFailure};
 use crate::sides::Side;
 use crate::step::{OBSERVATIONS_MIN, SETTLING, describe_time};
@@ -18,10 +19,7 @@ impl MessageFormatter<'_> {
         } = self;
         match finding {
             NoData::NoTraffic => format!("no traffic was reported for {service}"),
-            NoData::NoTrafficSource(gap) => format!(
-                "{}. To proceed without traffic data, use --if-no-data continue",
-                suggest_traffic_sources(gap)
-            ),
+            NoData::NoTrafficSource(gap) => suggest_traffic_sources(gap),
             NoData::TrafficDropped {
                 requests,
                 intervals,
@@ -141,7 +139,7 @@ fn suggest_traffic_sources(gap: &MetricsGap) -> String {
             "the control exports no recognized request metrics (see `trimtab check SERVICE`)",
         ),
     };
-    join([suggestion, metrics_problem])
+    join_sentences([suggestion, metrics_problem])
 }
 
 fn format_scrape_failure(problem: &ScrapeFailure) -> String {

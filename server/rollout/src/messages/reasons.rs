@@ -1,41 +1,85 @@
 //! Messages that explain a rollout's decisions.
 
+use trimtab_proto::internal::v1::RolloutFinding;
+use trimtab_proto::v1::{Action, ActionKind};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{self, Rollout};
 
-use super::{MessageFormatter, join};
-use crate::finding::Finding;
+use super::MessageFormatter;
+use crate::checkpoint::finding_to_wire;
+use crate::finding::{Caveat, Finding, Mean};
 use crate::reason::{Clause, Reason};
-use crate::step::{INTERVALS_PER_MINUTE, SETTLING, describe_time};
+use crate::step::{SETTLING, describe_time};
 
 impl Reason {
     /// Renders this reason as the text that the registry stores.
     pub(crate) fn render(&self, rollout: &Rollout) -> rollout::Finding {
-        rollout::Finding::new(self.cause, format_clauses(rollout, &self.clauses))
+        rollout::Finding {
+            cause: self.cause,
+            sentences: format_clauses(rollout, &self.clauses),
+        }
+    }
+
+    /// Renders this reason for the checkpoint, along with the ways to end the wait.
+    pub(crate) fn render_wait(&self, rollout: &Rollout) -> RolloutFinding {
+        let drain = self
+            .findings()
+            .find_map(|(service, finding)| match finding {
+                Finding::Mean(Mean::Caveat(Caveat::SlowInstance { instance: id, .. }))
+                | Finding::SuggestDrain(id) => Some(Action::new(
+                    ActionKind::Drain,
+                    service.as_str(),
+                    id.as_str(),
+                )),
+                _ => None,
+            });
+        let earlier_drain = self.clauses.iter().find_map(|clause| match clause {
+            Clause::Stored(reason) => reason.drain.clone(),
+            _ => None,
+        });
+        RolloutFinding {
+            drain: drain.or(earlier_drain),
+            ..finding_to_wire(self.render(rollout))
+        }
     }
 }
 
-fn format_clauses(rollout: &Rollout, clauses: &[Clause]) -> String {
-    join(clauses.iter().map(|clause| format_clause(rollout, clause)))
+fn format_clauses(rollout: &Rollout, clauses: &[Clause]) -> Vec<String> {
+    let sentences = clauses
+        .iter()
+        .flat_map(|clause| format_clause(rollout, clause));
+    sentences.collect()
 }
 
-fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
+fn format_clause(rollout: &Rollout, clause: &Clause) -> Vec<String> {
     let settling_time = describe_time(&rollout.plan, SETTLING);
-    match clause {
-        Clause::Found(service, findings) => format_findings(rollout, service, findings),
+    let sentence = match clause {
+        Clause::Found(service, findings) => return format_findings(rollout, service, findings),
         Clause::AlsoFound(service, findings) => {
-            format!("also, {}", format_findings(rollout, service, findings))
+            return with_prefix("also, ", format_findings(rollout, service, findings));
+        }
+        Clause::StepBackBlocked(blockers) => {
+            return with_prefix(
+                "not stepping back because ",
+                format_clauses(rollout, blockers),
+            );
+        }
+        Clause::RollbackBlocked(blockers) => {
+            return with_prefix(
+                "not rolling back because ",
+                format_clauses(rollout, blockers),
+            );
+        }
+        Clause::Stored(reason) => return reason.sentences.clone(),
+        Clause::AwaitingRecovery(reason) => {
+            return with_prefix("earlier, ", reason.sentences.clone());
         }
         Clause::Dependency(cause, None) => cause.to_string(),
         Clause::Dependency(cause, Some(change)) => format!("{cause}. {change}"),
-        Clause::WaitingForDependency => "waiting at this step for the dependency to recover".into(),
-        Clause::WaitingAtStep => "waiting at this step".into(),
-        Clause::MayBeWarmingUp => "waiting in case the canary is still warming up".into(),
         Clause::BaselineRequired => String::from(
             "the release can't be analyzed above 50%, because there is no baseline from the \
-             previous release. To continue without one, bake again with --restart --if-no-data \
-             continue",
+             previous release",
         ),
         Clause::AwaitingCallers => "polling callers haven't picked up the new weights yet".into(),
         Clause::AwaitingCheck(share) => format!(
@@ -46,31 +90,15 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
             "the {}% step passed and is listed in --pause-at",
             percent(*share)
         ),
-        Clause::AwaitingRecovery(reason) => format!(
-            "the new release won't get more traffic until the service stays healthy. Earlier, \
-             {reason}"
-        ),
         Clause::Recovered => format!(
             "the new release regained traffic after the service was healthy for {settling_time}"
         ),
-        Clause::Trial => format!(
-            "the new release will be rolled back once the old one has carried the traffic for {}",
-            describe_time(&rollout.plan, INTERVALS_PER_MINUTE)
-        ),
+        Clause::Trial => "testing the old release before rolling back to it".into(),
         Clause::StepBackUndone => "the step back was undone, and rolling back may be unsafe".into(),
         Clause::StepBackDidNotHelp => String::from(
-            "stepping back didn't help, so canary traffic isn't the cause. Look for a failing \
-             dependency, or a lock or background job in the canary",
+            "canary traffic isn't the cause, so look for a failing dependency, or a lock or \
+             background job in the canary",
         ),
-        Clause::MayStepBack(share) => {
-            let condition = if rollout.has_all_traffic() {
-                "if this continues"
-            } else {
-                "if this continues and the old release does no worse"
-            };
-            let (noun, share) = (rollout.noun(), percent(*share));
-            format!("{condition}, the {noun} will step back to {share}%")
-        }
         Clause::ControlUntested => {
             "the old release won't get more traffic until it does better".into()
         }
@@ -78,36 +106,31 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
             "the old release has had no traffic since then. If you've fixed it, roll back manually"
                 .into()
         }
-        Clause::AwaitingVerdict => {
-            "the new release will be rolled back if canary analysis confirms the problem".into()
-        }
         Clause::SteppedBackTooOften(times) => format!(
             "the rollout has stepped back {times} times, so the new release is the likely cause"
         ),
-        Clause::StepBackBlocked(blockers) => {
-            format!(
-                "not stepping back because {}",
-                format_clauses(rollout, blockers)
-            )
-        }
-        Clause::RollbackBlocked(blockers) => {
-            format!(
-                "not rolling back because {}",
-                format_clauses(rollout, blockers)
-            )
-        }
         Clause::ControlWasWorse => "the control was worse during an earlier step back".into(),
         Clause::ReportOnly => "--report-only is set".into(),
         Clause::Text(text) => text.clone(),
-    }
+    };
+    vec![sentence]
 }
 
-fn format_findings(rollout: &Rollout, service: &ServiceName, findings: &[Finding]) -> String {
-    let canary = rollout
-        .canaries
+fn format_findings(rollout: &Rollout, service: &ServiceName, findings: &[Finding]) -> Vec<String> {
+    let Some(canary) = rollout.canary(service) else {
+        return Vec::new();
+    };
+    let formatter = MessageFormatter::new(rollout, canary);
+    let sentences = findings
         .iter()
-        .find(|canary| canary.service == *service);
-    canary
-        .map(|canary| MessageFormatter::new(rollout, canary).message(findings))
-        .unwrap_or_default()
+        .map(|finding| formatter.format_finding(finding));
+    sentences.collect()
+}
+
+/// Prefixes the first sentence.
+pub(crate) fn with_prefix(prefix: &str, mut sentences: Vec<String>) -> Vec<String> {
+    if let Some(first) = sentences.first_mut() {
+        first.insert_str(0, prefix);
+    }
+    sentences
 }

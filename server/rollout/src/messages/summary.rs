@@ -4,7 +4,6 @@ use trimtab_proto::v1::{CanaryAnalysis, SignalResult, SignalVerdict};
 use trimtab_registry::plural::{format_count, pluralize};
 use trimtab_registry::rollout::{Cause, Finding, IfNoData, Rollout};
 
-use super::join;
 use crate::analysis::Analysis;
 use crate::checkpoint::service_skip_reason;
 use crate::signals::options::signals_for;
@@ -12,7 +11,7 @@ use crate::signals::{ERROR_RATE, RESPONSES};
 
 const NO_DATA: &str = "there was too little traffic data for a verdict";
 
-/// Gives the bake's verdict, followed by what wasn't checked and any warnings.
+/// Gives the bake's verdict, followed by what wasn't checked.
 pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> Finding {
     let bakes: Option<Vec<_>> = services
         .iter()
@@ -51,16 +50,9 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> F
         sentences.push("bake again before switching, because there is no baseline yet".to_owned());
     }
 
-    let mut problems = services
-        .iter()
-        .map(|service| &service.verdict.control_problem);
-    if let Some(problem) = problems.find(|problem| !problem.is_empty()) {
-        sentences.push(format!("rolling back may be unsafe: {problem}"));
-    }
-
     // Several services can produce the same sentence.
     sentences.dedup();
-    Finding::new(cause, join(sentences))
+    Finding { cause, sentences }
 }
 
 /// Lists the signals that were ignored, or that at least one service skipped for lack of data.
@@ -102,11 +94,9 @@ pub(crate) fn describe_whole_service(services: &[Analysis]) -> Finding {
     }
 
     let requests = format_requests(verdicts().map(|verdict| verdict.canary_requests).sum());
-    let message = format!(
-        "the service is within its baseline thresholds after {requests}. Not checked: small \
-         regressions, which need a bake at 50% or less"
-    );
-    Finding::new(Cause::None, message)
+    let verdict = format!("the service is within its baseline thresholds after {requests}");
+    Finding::new(Cause::None, verdict)
+        .and("not checked: small regressions, which need a bake at 50% or less")
 }
 
 fn format_requests(count: u64) -> String {

@@ -41,18 +41,8 @@ fn rollout_waits_in_place_for_a_dependency_that_has_changed_and_then_ships() {
     let mut world = in_outage(true);
     fail_for(&mut world, 300);
     assert_eq!(world.stage(), "progressing at 5000");
-    let waits_for = world
-        .controller
-        .checkpoint(world.log.rollout().id)
-        .unwrap()
-        .progress
-        .unwrap()
-        .waits_for
-        .unwrap();
-    assert!(
-        waits_for.message.contains("db changed to v2 100%"),
-        "{waits_for:?}"
-    );
+    world.assert_status_contains("db changed to v2 100%");
+    world.assert_status_contains("step back to 1% in about 10 min unless the dependency recovers");
     world.shared_failures = |_| 0.0;
     world.run_to_next_stage();
     assert_eq!(world.stage(), "progressing at 9000", "{}", world.message());

@@ -132,11 +132,7 @@ fn bad_release_on_two_instances_gets_no_advice_to_drain() {
             let waits_for = checkpoint
                 .and_then(|checkpoint| checkpoint.progress.unwrap().waits_for)
                 .unwrap_or_default();
-            assert!(
-                !waits_for.message.contains("drain"),
-                "{}",
-                waits_for.message
-            );
+            assert_eq!(waits_for.drain, None, "{waits_for:?}");
             world.stage().starts_with("rolled back")
         });
     }

@@ -46,6 +46,8 @@ pub(crate) enum Expected {
     Passed(&'static [&'static str]),
     /// This signal passed the bake, with a message that contains this text.
     PassedWith(&'static str, &'static str),
+    /// The status gives this advice.
+    Advice(&'static str),
     /// Part of a message that has no typed form, such as the summary of a shipped release.
     Text(&'static str),
 }
@@ -65,6 +67,7 @@ impl Expected {
         let mut findings = all(&summary.reason.clauses).into_iter();
         match self {
             Self::Any => true,
+            Self::Advice(text) => summary.advice.concat().contains(text),
             Self::Has(is_expected) => is_expected(&summary.reason),
             Self::ErrorStatus(name) => findings.any(|finding| match finding {
                 Finding::Errors(Errors::InMethod { status, .. }) => {

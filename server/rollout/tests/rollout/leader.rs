@@ -147,16 +147,7 @@ fn step_waits_for_polling_callers() {
         .controller
         .await_callers(&world.log.registry, &[service]);
     world.run(90);
-    let checkpoint = world.controller.checkpoint(world.log.rollout().id).unwrap();
-    assert!(
-        checkpoint
-            .progress
-            .unwrap()
-            .waits_for
-            .unwrap()
-            .message
-            .contains("polling callers")
-    );
+    world.assert_status_contains("Polling callers");
     world.controller.await_callers(&world.log.registry, &[]);
     assert!((595..=605).contains(&world.run_to_next_stage()));
 }

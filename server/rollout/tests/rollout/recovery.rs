@@ -22,28 +22,16 @@ fn run_outage(world: &mut World, seconds: u32) {
     world.shared_failures = |_| 0.0;
 }
 
-/// Returns the message that `status` shows while the rollout waits.
-fn waits_for(world: &World) -> String {
-    let checkpoint = world.controller.checkpoint(world.log.rollout().id);
-    checkpoint
-        .unwrap()
-        .progress
-        .unwrap()
-        .waits_for
-        .unwrap()
-        .message
-}
-
 #[test]
 fn failing_release_says_what_happens_next() {
     let mut world = shipped();
     world.canary = failing(1.0);
     world.run(10);
-    assert!(waits_for(&world).ends_with("If this continues, the rollout will step back to 90%"));
+    world.assert_status_contains("will step back to 90% within about 60 s if this continues");
 
     world.run_to("progressing at 100");
     world.run(30);
-    assert!(waits_for(&world).contains("will be rolled back if canary analysis confirms"));
+    world.assert_status_contains("will be rolled back if canary analysis confirms");
 }
 
 #[test]
@@ -51,7 +39,7 @@ fn blocked_step_back_says_that_the_old_release_is_untested() {
     let mut world = shipped();
     (world.canary, world.control) = (failing(0.5), failing(1.0));
     world.run(300);
-    assert!(waits_for(&world).ends_with("If you've fixed it, roll back manually"));
+    world.assert_status_contains("If you've fixed it, roll back manually");
 }
 
 #[test]

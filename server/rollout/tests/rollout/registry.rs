@@ -16,7 +16,9 @@ use trimtab_registry::route::BasisPoints;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
 
-use crate::guarantees;
+use trimtab_rollout::{current_checkpoint, status};
+
+use crate::{guarantees, offers};
 
 #[derive(Clone)]
 pub(crate) struct Log {
@@ -78,7 +80,14 @@ impl Log {
         let applied = self.registry.apply(Position { index, term }, command);
         let outcome = applied.outcome?;
         if let Some(before) = before {
-            guarantees::check(&self.registry, &before, &self.rollout());
+            let after = self.rollout();
+            guarantees::check(&self.registry, &before, &after);
+
+            let checkpoint = current_checkpoint(&after, None);
+            offers::check(
+                self,
+                &status::of_rollout(&self.registry, &after, &checkpoint, &[]),
+            );
         }
         Ok(outcome)
     }

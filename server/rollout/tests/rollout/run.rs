@@ -12,7 +12,7 @@ use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::rollout::{Move, NotificationKind, Plan, Rollout, State};
 use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::reason::Reason;
-use trimtab_rollout::{Analyzer, stored_checkpoint};
+use trimtab_rollout::{Analyzer, current_checkpoint, status, stored_checkpoint};
 
 use crate::registry::{Log, canary, switch_to};
 
@@ -49,6 +49,8 @@ pub(crate) struct Moment {
 pub(crate) struct Summary {
     pub(crate) state: State,
     pub(crate) message: String,
+    /// What the status advises an operator to do.
+    pub(crate) advice: Vec<String>,
     /// The signals' results in the bake, once it has ended.
     pub(crate) bake: Vec<SignalResult>,
     /// The reason for the last move that had one.
@@ -149,6 +151,7 @@ impl Run {
         let summary = Summary {
             state: rollout.state(),
             message: String::new(),
+            advice: Vec::new(),
             bake: Vec::new(),
             reason: Reason::default(),
             minute: 0.0,
@@ -219,7 +222,7 @@ impl Run {
         if to == Move::Stay || is_repeated_hold {
             return;
         }
-        if !finding.message.is_empty() {
+        if !finding.message().is_empty() {
             self.summary.reason = self.analyzer.reason().clone();
         }
         self.log.apply(&Command::MoveRollout(MoveRollout {
@@ -244,7 +247,7 @@ impl Run {
         if summary.state == State::Held {
             summary
                 .first_hold
-                .get_or_insert_with(|| rollout.finding.message.clone());
+                .get_or_insert_with(|| rollout.finding.message());
             summary.minute = *summary.held_at.get_or_insert(now.minute);
         }
         summary.shares.push(share);
@@ -278,8 +281,11 @@ impl Run {
         let rollout = self.log.rollout();
         let services = stored_checkpoint(&rollout).services;
         let bakes = services.into_iter().filter_map(|service| service.bake);
+        let checkpoint = current_checkpoint(&rollout, Some(self.analyzer.checkpoint()));
+        let status = status::of_rollout(&self.log.registry, &rollout, &checkpoint, &[]);
         Summary {
-            message: rollout.finding.message.clone(),
+            advice: status.advice().map(ToString::to_string).collect(),
+            message: rollout.finding.message(),
             bake: bakes.flat_map(|bake| bake.signals).collect(),
             notifications: rollout.notifications.iter().map(|each| each.kind).collect(),
             ..self.summary.clone()

@@ -85,7 +85,7 @@ fn rollout_continues_and_notifies_once_if_the_control_breaks() {
         (world.run_to_verdict(), steps_back(&world)),
         ("completed at 10000".into(), vec![])
     );
-    world.assert_message_contains("Rolling back may be unsafe: s v1 has a non-success rate of 10.");
+    world.assert_status_contains("Rolling back may be unsafe: s v1 has a non-success rate of 10.");
     assert_eq!(count(&world, NotificationKind::ControlDegraded), 1);
 }
 

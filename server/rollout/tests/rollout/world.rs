@@ -10,13 +10,13 @@ use trimtab_load::load::{LOAD_WINDOW, Load};
 use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals};
 use trimtab_proto::latency::{BUCKETS, bucket};
-use trimtab_proto::v1::{MethodRequests, RequestCount, SignalResult};
+use trimtab_proto::v1::{Alarm, DeployStatus, MethodRequests, RequestCount, SignalResult};
 use trimtab_registry::command::Command;
 use trimtab_registry::instance::Status;
 use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::rollout::{Plan, State};
 use trimtab_rollout::reason::Reason;
-use trimtab_rollout::{Controller, Decision, stored_checkpoint};
+use trimtab_rollout::{Controller, Decision, current_checkpoint, status, stored_checkpoint};
 
 use crate::registry::Log;
 
@@ -187,8 +187,26 @@ impl World {
         format!("{} at {}", rollout.state(), rollout.share())
     }
 
+    /// Returns the status that the leader would report, if no alarms were firing.
+    pub(crate) fn status(&self) -> DeployStatus {
+        self.status_with(&[])
+    }
+
+    pub(crate) fn status_with(&self, alarms: &[Alarm]) -> DeployStatus {
+        let rollout = self.log.rollout();
+        let checkpoint = current_checkpoint(&rollout, self.controller.checkpoint(rollout.id));
+        status::of_rollout(&self.log.registry, &rollout, &checkpoint, alarms)
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_status_contains(&self, text: &str) {
+        let status = self.status();
+        let paragraph = status.paragraph(&status.progress);
+        assert!(paragraph.contains(text), "{paragraph}");
+    }
+
     pub(crate) fn message(&self) -> String {
-        self.log.rollout().finding.message.clone()
+        self.log.rollout().finding.message()
     }
 
     #[track_caller]
@@ -262,7 +280,7 @@ impl World {
         {
             match decision {
                 Decision::Move(command) => {
-                    if !command.finding.message.is_empty() {
+                    if !command.finding.message().is_empty() {
                         self.reason = self.controller.reason(command.id).unwrap().clone();
                     }
                     self.log.apply(&Command::MoveRollout(command));

@@ -25,6 +25,7 @@ const ASSETS: &[(&str, &str)] = assets![
     "api.js",
     "change.js",
     "cluster.js",
+    "deploy.js",
     "dialog.js",
     "dom.js",
     "format.js",

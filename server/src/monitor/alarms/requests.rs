@@ -21,7 +21,7 @@ use super::{action, alarm};
 const SHARE_TOLERANCE: f64 = 0.01;
 
 /// Converts an error rate or latency finding to an alarm. If the alarm suggests a rollback that
-/// wouldn't help, `rollback_advice` replaces the suggestion later.
+/// wouldn't help, `deploy_advice` replaces the suggestion later.
 pub(crate) fn from_finding(service: &ServiceName, finding: Finding) -> Alarm {
     // Findings from longer windows already say which period they cover.
     let message = if finding.is_recent {
@@ -34,6 +34,7 @@ pub(crate) fn from_finding(service: &ServiceName, finding: Finding) -> Alarm {
     let mut raised = Alarm {
         group: group.map(ToString::to_string).unwrap_or_default(),
         details: finding.details,
+        affects_every_release: finding.affects_every_release,
         ..alarm(alarm_kind(finding.subject.kind()), message)
     };
 

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use trimtab_proto::v1::{Alarm, AlarmKind};
-use trimtab_registry::notice::Verb;
 use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Canary, Rollout, SAFE_SHARE_MAX};
 use trimtab_registry::service::Service;
 use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::stored_checkpoint;
 
-use super::{action, alarm, command};
+use super::alarm;
+use super::deploy_advice::deferred;
 use crate::convert;
 
 /// Extra time added to the check timeout, so that a deploy job can start the check and report the
@@ -42,14 +42,12 @@ fn held_alarm(rollout: &Rollout, canary: &Canary) -> Option<Alarm> {
     let Canary { service, group, .. } = canary;
     let share = percent(rollout.share());
     let message = format!("the {} of {group} is held at {share}%", rollout.noun());
-    Some(Alarm {
-        details: vec![format!("Reason: {}", rollout.finding.message)],
+    let held = Alarm {
         group: group.to_string(),
         since: Some(convert::timestamp(rollout.changed_at)),
-        advice: "Review its signals, then promote it or roll it back".to_owned(),
-        action: action(Verb::RolloutStatus, service, ""),
         ..alarm(AlarmKind::RolloutHeld, message)
-    })
+    };
+    Some(deferred(held, service))
 }
 
 fn check_overdue_alarm(rollout: &Rollout, canary: &Canary, now: Timestamp) -> Option<Alarm> {
@@ -64,15 +62,12 @@ fn check_overdue_alarm(rollout: &Rollout, canary: &Canary, now: Timestamp) -> Op
     let message = format!(
         "the rollout of {group} has been waiting over {seconds} s for its deploy job's check"
     );
-    Some(Alarm {
+    let overdue = Alarm {
         group: group.to_string(),
         since: Some(convert::timestamp(deadline)),
-        advice: "If the job has exited, rerun the check".to_owned(),
-        action: command(format!(
-            "trimtab rollout wait {service} {group} --check COMMAND"
-        )),
         ..alarm(AlarmKind::CheckOverdue, message)
-    })
+    };
+    Some(deferred(overdue, service))
 }
 
 /// Returns an alarm if the control has too few instances for a rollback.
@@ -88,20 +83,10 @@ fn control_capacity_alarm(rollout: &Rollout, service: &Service, canary: &Canary)
         let message = format!(
             "the rollout of {group} cannot advance because {control} has no ready instances"
         );
-        if service.capacity_of(std::slice::from_ref(group)) == 0 {
-            return Some(Alarm {
-                advice: format!("Start instances of {control} and {group}"),
-                ..alarm(AlarmKind::TooFewInstances, message)
-            });
-        }
-        return Some(Alarm {
-            advice: format!(
-                "Start instances of {control}. If {group} is the fix, skip analysis and send it \
-                 all traffic"
-            ),
-            action: action(Verb::PromoteAll, &canary.service, group.as_str()),
-            ..alarm(AlarmKind::TooFewInstances, message)
-        });
+        return Some(deferred(
+            alarm(AlarmKind::TooFewInstances, message),
+            &canary.service,
+        ));
     }
 
     // A bake doesn't need the control at full size, and on a fixed fleet, every healthy deploy
@@ -120,16 +105,12 @@ fn control_capacity_alarm(rollout: &Rollout, service: &Service, canary: &Canary)
              replace machines one by one, see docs/guides/fixed-fleet.md",
             canary.control_names()
         ),
-        ..alarm(AlarmKind::TooFewInstances, finding.message)
+        ..alarm(AlarmKind::TooFewInstances, finding.message())
     })
 }
 
 /// Returns an alarm if the metrics scraped during analysis show traffic bypassing the weights.
 pub(in crate::monitor) fn bypass_alarm(rollout: &Rollout, service: &Service) -> Option<Alarm> {
-    if !rollout.is_under_analysis() {
-        return None;
-    }
-
     let index = rollout
         .canaries
         .iter()

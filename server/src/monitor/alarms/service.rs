@@ -7,7 +7,7 @@ use trimtab_registry::view::ServiceView;
 
 use super::callers::{self, CallerFacts};
 use super::{
-    action, address_conflicts, instances, mass_expiry, requests, rollback_advice, rollout, route,
+    action, address_conflicts, deploy_advice, instances, mass_expiry, requests, rollout, route,
     unconfirmed_route,
 };
 use crate::monitor::service_details::ServiceDetails;
@@ -187,9 +187,7 @@ fn switch_target<'a>(alarm: &Alarm, groups: &'a [GroupStatus]) -> Option<&'a Gro
 /// Adjusts rollback advice and merges in the live rollout's alarms. If there is no live rollout,
 /// reports any traffic split recovered after data loss.
 fn adapt_to_rollout(alarms: &mut Vec<Alarm>, view: &ServiceView, stored: &StoredState) {
-    for alarm in alarms.iter_mut() {
-        rollback_advice::adjust(alarm, &view.service, stored);
-    }
+    deploy_advice::adjust_rollbacks(alarms, &view.service, &stored.deploy);
 
     if let Some(rollout_alarms) = &stored.rollout_alarms {
         alarms.retain(|alarm| !rollout::is_replaced_by_rollout(alarm));

@@ -32,6 +32,7 @@ impl Event {
         registry: &Registry,
         rollout: &Rollout,
         notification: &Notification,
+        alarms: &[Alarm],
     ) -> Event {
         let (kind, phrase) = event_kind_and_phrase(notification);
         let canaries: Vec<String> = rollout
@@ -39,12 +40,18 @@ impl Event {
             .iter()
             .map(|canary| format!("{} {}", canary.service, canary.group))
             .collect();
-        let mut text = format!("The {} of {} {phrase}", rollout.noun(), canaries.join(", "));
-        if !notification.message.is_empty() {
-            text.extend([": ", &notification.message]);
-        }
+        let event = format!("The {} of {} {phrase}", rollout.noun(), canaries.join(", "));
 
-        let description = describe(registry, rollout, None, None);
+        // If the rollout has moved on, its status would describe a later event.
+        let description = describe(registry, rollout, None, alarms, None);
+        let is_latest = rollout.notifications.last() == Some(notification)
+            && rollout.changed_at <= notification.at;
+        let text = match notification.message.as_str() {
+            _ if is_latest => description.status().paragraph(&event),
+            "" => event,
+            message => format!("{event}: {message}"),
+        };
+
         let subject = rollout_subject(rollout);
         let id = format!("{subject}-{}-{cluster_id:x}", notification.revision);
         Event {
@@ -84,7 +91,7 @@ fn event_kind_and_phrase(notification: &Notification) -> (&'static str, String) 
         ),
         NotificationKind::RolledBack => (
             "rollout.rolled_back",
-            format!("was rolled back at {share}%"),
+            format!("was rolled back from {share}%"),
         ),
         NotificationKind::Passed => ("rollout.passed", format!("passed at {share}%")),
         NotificationKind::Completed => ("rollout.completed", "has completed".to_owned()),

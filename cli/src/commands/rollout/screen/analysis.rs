@@ -62,11 +62,6 @@ pub(super) fn render(rollout: &Rollout, target: &RolloutTarget, detail: Detail) 
         &["ALL REQUESTS".to_owned(), "BASELINE".to_owned()],
     );
 
-    // Show `control_problem` unless the headline already includes it. An empty `control_problem` is
-    // skipped too, since every string contains the empty string.
-    if !rollout.message.contains(&analysis.control_problem) {
-        text += &wrapped("the control is worse:", BAD, &analysis.control_problem);
-    }
     text += &render_explanations(&shown, &rollout.message);
 
     text += &render_signal_names(&collapsed, SignalVerdict::Inconclusive);

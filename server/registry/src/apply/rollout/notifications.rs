@@ -57,7 +57,7 @@ impl Rollout {
             (_, State::Starting | State::Progressing | State::Paused) => return,
         };
 
-        let message = self.finding.message.clone();
+        let message = self.finding.message();
         self.add_notification(kind, &message, self.revision, self.changed_at);
     }
 
@@ -79,11 +79,16 @@ impl Rollout {
         if self.notifications.len() >= Notification::QUEUED_MAX {
             self.notifications.remove(0);
         }
+
+        // A rollback often follows a step back, but is reported from the share that did the harm.
+        let peak = self
+            .stepped_back_from()
+            .filter(|_| kind == NotificationKind::RolledBack);
         self.notifications.push(Notification {
             revision,
             at,
             kind,
-            share: self.share(),
+            share: peak.map_or(self.share(), |step| self.plan.share(step)),
             message: shortened(message, MESSAGE_BYTES_MAX),
         });
     }

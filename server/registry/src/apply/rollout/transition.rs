@@ -53,7 +53,7 @@ impl Registry {
                     Cause::ControlWorse => NotificationKind::ControlDegraded,
                     _ => NotificationKind::CanaryDegraded,
                 };
-                rollout.add_notification(kind, &finding.message, at.revision(), request.at);
+                rollout.add_notification(kind, &finding.message(), at.revision(), request.at);
                 self.unchanged_output(at)
             }
             Move::Hold if is_running => {
@@ -64,7 +64,7 @@ impl Registry {
             Move::Hold if is_monitoring => {
                 let before = std::mem::replace(&mut rollout.finding, finding);
                 if before.cause != rollout.finding.cause {
-                    let message = &request.finding.message;
+                    let message = &request.finding.message();
                     rollout.add_notification(
                         NotificationKind::Held,
                         message,
@@ -128,9 +128,7 @@ impl Registry {
             }
             Move::EndTeardown if rollout.awaits_teardown => {
                 rollout.awaits_teardown = false;
-                if !finding.message.is_empty() {
-                    rollout.finding.message.extend([". ", &finding.message]);
-                }
+                rollout.finding.sentences.extend(finding.sentences);
                 self.unchanged_output(at)
             }
             _ => return Err(RolloutRejection::Changed.into()),
@@ -150,7 +148,7 @@ impl Registry {
         change: &Change,
     ) -> Result<Output<RouteUpdate>, Rejection> {
         self.check_step(rollout, step)
-            .map_err(|finding| RolloutRejection::NotReady(finding.message))?;
+            .map_err(|finding| RolloutRejection::NotReady(finding.message()))?;
 
         let output = self.go_to_step(at, rollout, step, phase, change)?;
         rollout.finding = finding;
@@ -191,7 +189,7 @@ fn history_reason(rollout: &Rollout, request: &MoveRollout) -> String {
         (Move::Advance, Some(_)) => {
             format!("the {}% step passed", percent(rollout.share()))
         }
-        (Move::Return, _) => format!("resumed after stepping back: {}", request.finding.message),
-        _ => request.finding.message.clone(),
+        (Move::Return, _) => format!("resumed after stepping back: {}", request.finding.message()),
+        _ => request.finding.message(),
     }
 }

@@ -214,7 +214,7 @@ fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRejection {
 
     let next_step = match rollout.state() {
         State::Held => {
-            let reason = &rollout.finding.message;
+            let reason = &rollout.finding.message();
             let purpose = format!(
                 "Only a paused rollout can be resumed, and this one is held: {reason}. To \
                  advance anyway"

@@ -15,7 +15,8 @@ pub struct Notification {
     pub at: Timestamp,
     /// The event type.
     pub kind: NotificationKind,
-    /// The canary's share at the time, in basis points.
+    /// The canary's share at the time, in basis points. For a rollback, this is the share before
+    /// any step back.
     pub share: u32,
     /// An explanation of the event. May be empty.
     pub message: String,

@@ -8,7 +8,7 @@ use trimtab_rollout::finding::{Errors, Finding};
 
 use super::Verdict::{Held, Shipped};
 use super::{Case, MEDIAN_MS, case, with_user};
-use crate::findings::Expected::{self, Any, Drain, Has, Passed, Text};
+use crate::findings::Expected::{self, Advice, Any, Drain, Has, Passed};
 use crate::findings::finding;
 
 const PASSED: Expected = Passed(&["error-rate", "success-rate", "restarts", "latency"]);
@@ -170,7 +170,7 @@ pub(crate) static CASES: &[Case] = &[
         request.respond_if(request.is_canary && request.instance == 0, 500);
     }),
     // After the third step back, only the stored message names the instance.
-    case("one machine fails 10%", Held(1), Text("trimtab instance drain s v2-0"), |request| {
+    case("one machine fails 10%", Held(1), Advice("trimtab instance drain s v2-0"), |request| {
         request.respond_if(request.is_canary && request.instance == 0 && request.draw < 0.1, 500);
     }),
     Case {

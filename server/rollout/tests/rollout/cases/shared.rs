@@ -8,7 +8,7 @@ use trimtab_rollout::reason::Clause;
 
 use super::Verdict::{Held, Shipped};
 use super::{Case, Request, case, with_user};
-use crate::findings::Expected::{self, Has, Text};
+use crate::findings::Expected::{self, Advice, Has, Text};
 use crate::findings::{clause, finding};
 use crate::run::Summary;
 
@@ -92,14 +92,14 @@ pub(crate) static CASES: &[Case] = &[
     Case {
         extra_check: never_lowers_the_share,
         plan: roll_back_if_held,
-        ..case("the control starts failing every request at 50%", Shipped, Text("Rolling back may be unsafe"), |request| {
+        ..case("the control starts failing every request at 50%", Shipped, Advice("Rolling back may be unsafe"), |request| {
             request.respond_if(!request.is_canary && request.at.minute > 6.0, 500);
         })
     },
     Case {
         extra_check: never_lowers_the_share,
         plan: roll_back_if_held,
-        ..case("the control cannot read what the canary has cached", Shipped, Text("Rolling back may be unsafe"), |request| {
+        ..case("the control cannot read what the canary has cached", Shipped, Advice("Rolling back may be unsafe"), |request| {
             request.respond_if(!request.is_canary && request.draw < request.at.share / 2.0 && request.at.share > 0.1, 500);
         })
     },

@@ -17,6 +17,7 @@ use trimtab_registry::rollout::State;
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::service::Service;
 use trimtab_rollout::Analyzer;
+use trimtab_rollout::status::{RollbackAdvice, rollback_advice};
 
 use super::operator::suggested_command;
 use crate::registry::{Log, rollback};
@@ -112,10 +113,14 @@ impl Team {
     }
 
     fn suggestions(&self) -> Vec<Command> {
-        // An error rate alarm offers to roll back the failing release if it's one of these.
-        let candidates = self.log.registry.rollback_candidates(self.service().name());
-        let from_alarms = candidates
-            .keys()
+        // An error rate alarm offers to roll back the failing release if that's possible.
+        let (registry, service) = (&self.log.registry, self.service());
+        let from_alarms = service
+            .groups()
+            .map(|group| &group.name)
+            .filter(|name| {
+                rollback_advice(registry, service, name, None, &[]) != RollbackAdvice::Unavailable
+            })
             .filter(|name| self.builds[name.as_str()] == Build::Bad)
             .map(|name| NextStep::new("", Verb::Rollback).target(name));
 

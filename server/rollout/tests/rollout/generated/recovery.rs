@@ -407,7 +407,8 @@ fn hold_for_one_bad_machine_names_the_instance() {
     check(&[BAD_MACHINE], 3.0, |outcome| {
         outcome
             .summary
-            .message
+            .advice
+            .concat()
             .contains("trimtab instance drain s v2-0")
     });
 }

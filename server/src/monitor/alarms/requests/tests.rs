@@ -15,8 +15,8 @@ use super::*;
 use crate::callers::views::fallback::testing::Catalog;
 use crate::monitor::alarms::texts;
 
-const SHARED: &str = "every release is failing (last 10 s). Look for a shared dependency that's \
-                      down, or that a new release is overloading";
+const SHARED: &str = "(last 10 s). Look for a shared dependency that's down, or \
+                      that a new release is overloading";
 
 /// Returns the alarms raised by a single 10-second window.
 fn alarms_of(view: &ServiceView, recent: &ServiceLoad) -> Vec<Alarm> {
@@ -89,8 +89,8 @@ fn false_successes_neither_hide_failures_nor_blame_another_identity() {
     let (_, forged) = half_and_half([("v41", load(99_000, 0)), ("v44", load(99_000, 0))]);
     let reports = [("web", &failing), ("eve", &forged)];
     let alarm = format!(
-        "50.0% of 1200 requests to catalog failed; {SHARED}. web reported 600 of the 600 failed \
-         requests"
+        "every release is failing: 50.0% of 1200 requests to catalog failed {SHARED}. web \
+         reported 600 of the 600 failed requests"
     );
     assert_eq!(texts(alarms_of(&view, &observed(&reports))), [alarm]);
 
@@ -115,11 +115,12 @@ fn false_successes_neither_hide_failures_nor_blame_another_identity() {
 #[test]
 fn service_wide_errors_raise_an_alarm() {
     let both = [("v41", load(600, 600)), ("v44", load(600, 600))];
-    let alarm = format!("all 1200 requests to catalog failed; {SHARED}");
+    let alarm = format!("every release is failing: all 1200 requests to catalog failed {SHARED}");
     assert_failures(both, &[&alarm]);
     let alarm = "all 600 requests to catalog failed; 600 couldn't reach any instance (last 10 s)";
     assert_failures([("v41", load(0, 0)), ("", load(600, 600))], &[alarm]);
-    let alarm = format!("30.0% of 1200 requests to catalog failed; {SHARED}");
+    let alarm =
+        format!("every release is failing: 30.0% of 1200 requests to catalog failed {SHARED}");
     assert_failures(
         [("v41", load(600, 180)), ("v44", load(600, 180))],
         &[&alarm],

@@ -1,0 +1,343 @@
+//! Lists what an operator can do about a deploy, best first.
+
+use std::time::Duration;
+
+use trimtab_proto::v1::{Action, ActionKind, Alarm, AlarmKind, DeployCondition, SuggestedAction};
+use trimtab_registry::command::{
+    AdjustInstance, Adjustment, Change, Command, Rollback, RollbackTarget, Teardown,
+    TeardownTarget, Undo, UpdateRollout,
+};
+use trimtab_registry::deploy::{Analysis, Deploy};
+use trimtab_registry::name::GroupName;
+use trimtab_registry::rollout::{self, Rollout, State};
+use trimtab_registry::route::WHOLE;
+use trimtab_registry::state::Registry;
+
+use super::{Release, RollbackAdvice, Situation, join_groups, restart, rollback_advice};
+
+/// Returns whether the registry would accept `action` now, by applying it to a copy.
+///
+/// Returns `false` for the kinds that a deploy's status never suggests, and for plain commands.
+pub(super) fn accepts(registry: &Registry, action: &Action) -> bool {
+    to_command(action).is_some_and(|command| registry.plan(&command).is_ok())
+}
+
+/// Returns whether `alarm` means that the release that `successor` replaced may still be needed.
+pub fn blocks_teardown(alarm: &Alarm, successor: &GroupName) -> bool {
+    match alarm.kind() {
+        AlarmKind::HighErrorRate => true,
+        AlarmKind::ReleaseHighErrorRate | AlarmKind::ReleaseHighLatency => {
+            alarm.group == successor.as_str()
+        }
+        _ => false,
+    }
+}
+
+/// A list of suggestions, which drops any that the registry would reject.
+struct Suggestions<'a> {
+    registry: &'a Registry,
+    list: Vec<SuggestedAction>,
+}
+
+impl Suggestions<'_> {
+    /// Suggests `action` if it would be accepted, and isn't listed yet.
+    fn offer(&mut self, advice: impl Into<String>, action: Action) {
+        let is_listed = self
+            .list
+            .iter()
+            .any(|listed| listed.action.as_ref() == Some(&action));
+        if !is_listed && accepts(self.registry, &action) {
+            self.push(advice, Some(action));
+        }
+    }
+
+    fn push(&mut self, advice: impl Into<String>, action: Option<Action>) {
+        let advice = advice.into();
+        self.list.push(SuggestedAction { advice, action });
+    }
+}
+
+impl Situation<'_> {
+    pub(super) fn actions(&self, condition: DeployCondition) -> Vec<SuggestedAction> {
+        let Some(release) = self.releases.first().filter(|_| self.is_current) else {
+            return Vec::new();
+        };
+        let live = self.rollout.filter(|rollout| rollout.is_live());
+        let mut suggestions = Suggestions {
+            registry: self.registry,
+            list: Vec::new(),
+        };
+
+        if condition == DeployCondition::EveryReleaseFailing {
+            let advice = "Look for a shared dependency that's down, or that the new release is \
+                          overloading";
+            suggestions.push(advice, None);
+        }
+
+        // Going back comes first if the new release may be doing harm.
+        let is_failing = matches!(
+            condition,
+            DeployCondition::EveryReleaseFailing
+                | DeployCondition::NewReleaseWorse
+                | DeployCondition::ServiceDegraded
+        );
+        if is_failing {
+            self.suggest_rollback(&mut suggestions, release, true);
+        }
+        match live {
+            Some(rollout) => self.suggest_remedies(&mut suggestions, release, rollout, condition),
+            None if is_failing => {}
+            None => self.suggest_finishing(&mut suggestions),
+        }
+        if !is_failing {
+            let is_held = condition == DeployCondition::Held;
+            self.suggest_rollback(&mut suggestions, release, is_held);
+        }
+
+        if let Some(rollout) = live {
+            let promote = if rollout.is_held() {
+                "To continue anyway"
+            } else {
+                ""
+            };
+            if !rollout.is_paused() {
+                suggestions.offer("", release.action(ActionKind::Pause));
+            }
+            suggestions.offer(promote, release.action(ActionKind::Promote));
+        }
+        if self
+            .rollout
+            .is_some_and(|rollout| rollout.state() == State::TakenOver)
+        {
+            let history = format!("trimtab history {}", release.service.name());
+            suggestions.push("To see the change", Some(Action::command(history)));
+        }
+        suggestions.list
+    }
+
+    /// Suggests a rollback, after a warning if it could do harm. An unsafe one is only recommended
+    /// at all if it `may_be_needed`.
+    fn suggest_rollback(
+        &self,
+        suggestions: &mut Suggestions<'_>,
+        release: &Release<'_>,
+        may_be_needed: bool,
+    ) {
+        let is_live = self.rollout.is_some_and(Rollout::is_live);
+        let Release { service, group, .. } = release;
+        if release.old.is_empty() || release.weight() == 0 && !is_live {
+            return;
+        }
+
+        let old = self.old_names();
+        match rollback_advice(
+            self.registry,
+            service,
+            group,
+            Some(self.checkpoint),
+            self.alarms,
+        ) {
+            RollbackAdvice::Safe(action) => {
+                suggestions.push(format!("To roll back to {old}"), Some(action))
+            }
+            RollbackAdvice::Doubtful(advice, action) if may_be_needed => {
+                suggestions.push(advice, Some(action))
+            }
+            RollbackAdvice::Doubtful(..) => {
+                let warning = format!("Rolling back may be unsafe, because {old} did worse");
+                suggestions.push(warning, None);
+            }
+            RollbackAdvice::Unsafe(warning, action) => {
+                suggestions.push(warning, None);
+                let advice = if may_be_needed {
+                    "To roll back anyway"
+                } else {
+                    ""
+                };
+                suggestions.push(advice, Some(action));
+            }
+            // While the old release has weight, a live rollout's remedies already say this.
+            RollbackAdvice::Unavailable
+                if service.is_deployed(group)
+                    && service.rollback_weights().is_some()
+                    && (!is_live || release.weight() == WHOLE) =>
+            {
+                suggestions.push(
+                    format!("To be able to roll back, start instances of {old}"),
+                    None,
+                );
+            }
+            RollbackAdvice::Unavailable => {}
+        }
+    }
+
+    /// Suggests ways to get a live rollout moving.
+    fn suggest_remedies(
+        &self,
+        suggestions: &mut Suggestions<'_>,
+        release: &Release<'_>,
+        rollout: &Rollout,
+        condition: DeployCondition,
+    ) {
+        let Release { service, group, .. } = release;
+        if condition == DeployCondition::OldReleaseWorse && self.is_serving_control_worse() {
+            let advice = format!("To send all traffic to {group} now");
+            suggestions.offer(advice, release.action(ActionKind::PromoteAll));
+        }
+
+        let mut releases = self.releases.iter();
+        let stranded = releases.find(|each| each.service.capacity_of(&each.old) == 0);
+        if let Some(stranded) = stranded.filter(|_| !rollout.has_all_traffic()) {
+            let start = format!(
+                "Start instances of {}",
+                self.qualified(stranded, join_groups(&stranded.old))
+            );
+            let promote = release.action(ActionKind::PromoteAll);
+            if accepts(self.registry, &promote) {
+                let advice = format!(
+                    "{start}. If {group} is the fix, skip analysis and send it all traffic"
+                );
+                suggestions.offer(advice, promote);
+            } else {
+                suggestions.push(start, None);
+            }
+        }
+
+        if let Some(waits_for) = &self.checkpoint.progress().waits_for {
+            if let Some(drain) = &waits_for.drain {
+                suggestions.offer("To continue without the faulty instance", drain.clone());
+            }
+            if waits_for.lacks_data
+                && let Some(restart) = restart::without_data(self.registry, rollout)
+            {
+                suggestions.push(
+                    "To start over and continue without this data",
+                    Some(restart),
+                );
+            }
+        }
+
+        if rollout.awaits_check() {
+            let wait = format!(
+                "trimtab rollout wait {} {group} --check COMMAND",
+                service.name()
+            );
+            suggestions.push(
+                "If the job has exited, rerun the check",
+                Some(Action::command(wait)),
+            );
+            suggestions.offer("To skip this check", release.action(ActionKind::Resume));
+        } else if rollout.is_paused() {
+            suggestions.offer("To continue", release.action(ActionKind::Resume));
+        }
+    }
+
+    /// Suggests what is left to do once no rollout is live: a bake or a teardown.
+    fn suggest_finishing(&self, suggestions: &mut Suggestions<'_>) {
+        for release in &self.releases {
+            let Release { service, group, .. } = release;
+            let is_running = |name| {
+                service
+                    .group(name)
+                    .is_some_and(|group| group.instances > 0 && !group.retiring)
+            };
+            let teardown = |name: &GroupName| {
+                Action::new(ActionKind::Teardown, service.name().as_str(), name.as_str())
+            };
+
+            let is_rolled_back = service
+                .group(group)
+                .is_some_and(|group| group.rolled_back_by.is_some());
+            if is_rolled_back && is_running(group) {
+                let advice = format!("To stop {}", self.qualified(release, group));
+                suggestions.offer(advice, teardown(group));
+            } else if release.needs_verdict() {
+                if let Some(bake) = restart::bake(self.registry, release) {
+                    suggestions.push("To analyze it", Some(bake));
+                }
+            } else if self.is_old_release_spare(release) {
+                for old in release.old.iter().filter(|old| is_running(old)) {
+                    let advice = format!("To stop {}", self.qualified(release, old));
+                    suggestions.offer(advice, teardown(old));
+                }
+            }
+        }
+    }
+
+    /// Returns whether an operator can tear down what `release` replaced.
+    fn is_old_release_spare(&self, release: &Release<'_>) -> bool {
+        let has_alarm = self.alarms.iter().any(|alarm| {
+            alarm.service == release.service.name().as_str()
+                && blocks_teardown(alarm, release.group)
+        });
+        let is_scheduled = self.rollout.is_some_and(|rollout| rollout.awaits_teardown);
+        let awaits_verdict = release.service.deploy().is_some_and(Deploy::awaits_verdict);
+        release.weight() == WHOLE && !has_alarm && !is_scheduled && !awaits_verdict
+    }
+}
+
+impl Release<'_> {
+    fn action(&self, kind: ActionKind) -> Action {
+        Action::new(kind, self.service.name().as_str(), self.group.as_str())
+    }
+
+    /// Returns whether the release has traffic that nobody has accepted, and could be rolled back.
+    pub(super) fn needs_verdict(&self) -> bool {
+        let is_unproven = self.service.active_deploy().is_some_and(|deploy| {
+            deploy.release == *self.group
+                && matches!(deploy.analysis, Analysis::NotStarted | Analysis::Stopped)
+        });
+        is_unproven && self.service.rollback_weights().is_some()
+    }
+}
+
+/// Returns the command that the CLI and console send for `action`.
+fn to_command(action: &Action) -> Option<Command> {
+    let service = action.service.parse().ok()?;
+    let target = &action.target;
+    let change = Change::default();
+
+    let update = match action.kind() {
+        ActionKind::Pause => rollout::Action::Pause,
+        ActionKind::Resume => rollout::Action::Resume,
+        ActionKind::Promote => rollout::Action::Promote,
+        ActionKind::PromoteAll => rollout::Action::PromoteAll,
+        ActionKind::Abort => rollout::Action::Abort,
+        ActionKind::Rollback => {
+            let targets = vec![RollbackTarget {
+                service,
+                undo: Undo::Group(Some(target.parse().ok()?)),
+                expected: None,
+            }];
+            return Some(Command::Rollback(Rollback { targets, change }));
+        }
+        ActionKind::Teardown => {
+            return Some(Command::Teardown(Teardown {
+                service,
+                target: TeardownTarget::Group(target.parse().ok()?),
+                end_streams_after: Duration::ZERO,
+                expected: None,
+                change,
+            }));
+        }
+        ActionKind::Drain => {
+            return Some(Command::AdjustInstance(AdjustInstance {
+                service,
+                instance: target.parse().ok()?,
+                adjustment: Adjustment::Drain(None),
+                expected: None,
+                change,
+            }));
+        }
+        _ => return None,
+    };
+
+    Some(Command::UpdateRollout(UpdateRollout {
+        service,
+        action: update,
+        expected_id: None,
+        group: Some(target.parse().ok()?),
+        checked_step: None,
+        change,
+    }))
+}
