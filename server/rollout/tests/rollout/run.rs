@@ -18,6 +18,9 @@ use crate::registry::{Log, canary, switch_to};
 
 const INTERVAL_MS: u64 = 5_000;
 
+/// How long the README's deploy script bakes after the switch.
+pub(crate) const SECOND_BAKE_SECONDS: u32 = 1_800;
+
 /// A rollout of service "s".
 pub(crate) struct Run {
     pub(crate) log: Log,
@@ -269,7 +272,7 @@ impl Run {
             .is_ok()
         {
             self.bake(Plan {
-                bake_seconds: 1_800,
+                bake_seconds: SECOND_BAKE_SECONDS,
                 steps: Plan::default().steps,
                 ..bake.plan.clone()
             });

@@ -24,6 +24,7 @@ pub(super) fn service(requests_per_second: f64) -> Service {
         peak: None,
         fault: None,
         faults_after_shipping: Vec::new(),
+        minutes_after_shipping: 40.0,
         has_ejection: false,
         minutes_before: 60,
         if_no_data: IfNoData::Hold,

@@ -10,9 +10,6 @@ use crate::run::{Moment, Run, Summary};
 /// How long each rollout is simulated. One that's still progressing gets up to three hours.
 const MINUTES: f64 = 60.0;
 
-/// How long the simulation continues after a release ships, at a minimum.
-const MINUTES_AFTER_SHIPPING: f64 = 40.0;
-
 /// The harm has only stopped if there was none for this long before the simulation ended.
 const HARMLESS_MINUTES: f64 = 5.0;
 
@@ -76,7 +73,7 @@ pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
         let is_in_progress = rollout.state() == State::Progressing && at.minute < 3.0 * MINUTES;
         let has_just_shipped = at
             .shipped_for
-            .is_some_and(|minutes| minutes < MINUTES_AFTER_SHIPPING);
+            .is_some_and(|minutes| minutes < service.minutes_after_shipping);
         let has_just_moved = at.at_share_for <= HARMLESS_MINUTES && at.minute < 3.0 * MINUTES;
         let is_settled = !is_in_progress && !has_just_shipped && !has_just_moved;
         if at.minute >= MINUTES && is_settled && suspect_moves.is_empty() {
@@ -88,6 +85,7 @@ pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
         }
 
         traffic.scale(&mut run.log, at);
+        traffic.update_backlog(at);
         if rollout.is_under_analysis() {
             let load = traffic.interval(&run.log, at);
             run.add(load);

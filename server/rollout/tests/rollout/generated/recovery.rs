@@ -15,27 +15,32 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
 use trimtab_load::summary::median;
-use trimtab_registry::rollout::Plan;
+use trimtab_registry::rollout::{Plan, State};
 
 use super::outcome::{Outcome, run_plan};
 use super::service::FaultLocation::{Canary, Control, Dependency, Machine};
 use super::service::{Autoscaler, Effect, Fault, FaultLocation, Service};
 use super::{compare_with_docs, seeds_from_env};
 use crate::registry::bake_for;
+use crate::run::SECOND_BAKE_SECONDS;
 
-const TABLE_HEADER: &str = "| Scene | Runs | Most traffic back after (median) | Stepped back | Held \
-    | Rolled back | Median harm | Worst harm | Still doing harm |\n\
-    |---|--:|--:|--:|--:|--:|--:|--:|--:|\n";
+const COLUMNS: &str = "| Runs | Most traffic back after (median) | Stepped back | Held \
+    | Rolled back | Mean harm | Worst harm | Still doing harm | Jobs passed | Job delay (median) |\n\
+    |---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|\n";
 
 /// Seeds for the published table. Avoid them when tuning.
 const DOCS_FIRST_SEED: u64 = 8_000_000;
 const DOCS_SERVICES: usize = 100;
 
 const RATES: Range<f64> = 3.0..f64::INFINITY;
+const LOW_RATES: Range<f64> = 0.3..3.0;
 
 /// When incidents start, in minutes after shipping. An autoscaler has shrunk the old release by
 /// then.
 const START: f64 = 7.0;
+
+/// How long to simulate an incident that may only come back after the deploy has ended, in minutes.
+const LONG_SCENE: f64 = 90.0;
 
 const SHARED: FaultLocation = Dependency { from_share: 0.0 };
 
@@ -89,6 +94,30 @@ const OVERLOADS_DEPENDENCY: Scene = Scene("Overloads a shared dependency", |serv
     let fraction = random.random_range(0.05..0.6);
     add(service, Dependency { from_share }, errors(fraction));
 });
+const SLOW_OVERLOAD: Scene = Scene(
+    "Overloads it gradually, after 5-25 min",
+    |service, random| {
+        let from_share = random.random_range(0.1..1.0);
+        let effect = Effect::Backlog {
+            minutes: random.random_range(5.0..25.0),
+            growth: random.random_range(0.005..0.05),
+        };
+        let fault = Fault::continuous(Dependency { from_share }, effect, 0.0..f64::INFINITY);
+        service.faults_after_shipping.push(fault);
+        service.minutes_after_shipping = LONG_SCENE;
+    },
+);
+const BURSTS: Scene = Scene(
+    "Fails everything for 10-45 s, every 10 min",
+    |service, random| {
+        let minutes = random.random_range(10.0..45.0) / 60.0;
+        for start in (START as u32..LONG_SCENE as u32).step_by(10).map(f64::from) {
+            let fault = Fault::continuous(Canary, errors(1.0), start..start + minutes);
+            service.faults_after_shipping.push(fault);
+        }
+        service.minutes_after_shipping = LONG_SCENE;
+    },
+);
 const OLD_IS_DEAD: Scene = Scene("Fails half, and the old release is dead", |service, _| {
     add(service, Canary, errors(0.5));
     add(service, Control, errors(1.0));
@@ -161,8 +190,18 @@ const SHORT_OUTAGE: Scene = Scene("Healthy, in one outage of 10-45 s", |service,
 const SHORT_OUTAGES: Scene = Scene("Healthy, in three such outages", |service, random| {
     add_short_outages(service, random, 3);
 });
+const BLIP: Scene = Scene("Healthy, in a 20 s outage after 13 min", |service, _| {
+    add_outage(service, errors(1.0), 13.0, 20.0 / 60.0);
+});
+const LATE_BLIP: Scene = Scene("The same after 28 min", |service, _| {
+    add_outage(service, errors(1.0), 28.0, 20.0 / 60.0);
+});
+const LONG_BLIP: Scene = Scene(
+    "Healthy, in 30% shared errors for 150 s after 13 min",
+    |service, _| add_outage(service, errors(0.3), 13.0, 2.5),
+);
 
-const SCENES: [Scene; 23] = [
+const SCENES: [Scene; 28] = [
     FAILS_EVERYTHING,
     FAILS_HALF,
     FAILS_A_TENTH,
@@ -173,6 +212,8 @@ const SCENES: [Scene; 23] = [
     EJECTION,
     BAD_MACHINE,
     OVERLOADS_DEPENDENCY,
+    SLOW_OVERLOAD,
+    BURSTS,
     OLD_IS_DEAD,
     OLD_HANGS,
     OLD_IS_WEAK,
@@ -186,6 +227,9 @@ const SCENES: [Scene; 23] = [
     OUTAGE_AND_DEAD,
     SHORT_OUTAGE,
     SHORT_OUTAGES,
+    BLIP,
+    LATE_BLIP,
+    LONG_BLIP,
 ];
 
 fn errors(fraction: f64) -> Effect {
@@ -286,17 +330,23 @@ impl Scene {
             .filter(|seconds| seconds.is_finite())
             .map_or("-".to_owned(), |seconds| format!("{seconds:.0} s"));
         let harm = outcomes.iter().map(|outcome| outcome.outage_seconds);
+        let jobs = outcomes.iter().filter(|outcome| outcome.is_script);
+        let delay = median(jobs.map(job_delay))
+            .filter(|minutes| minutes.is_finite())
+            .map_or("-".to_owned(), |minutes| format!("{minutes:.0} min"));
 
         format!(
-            "| {} | {} | {back_after} | {} | {} | {} | {:.0} s | {:.0} s | {} |",
+            "| {} | {} | {back_after} | {} | {} | {} | {:.0} s | {:.0} s | {} | {} of {} | {delay} |",
             self.0,
             outcomes.len(),
             count(|outcome| !shares_since_shipping(outcome).is_sorted()),
             count(|outcome| outcome.summary.was_held()),
             count(Outcome::is_rolled_back),
-            median(harm.clone()).unwrap(),
+            harm.clone().sum::<f64>() / outcomes.len() as f64,
             harm.fold(0.0, f64::max),
             count(|outcome| outcome.is_still_harmful),
+            count(|outcome| job_delay(outcome).is_finite()),
+            count(|outcome| outcome.is_script),
         )
     }
 }
@@ -306,6 +356,17 @@ fn seconds_until_back(outcome: &Outcome) -> f64 {
     outcome
         .back_after
         .map_or(f64::INFINITY, |minutes| (60.0 * (minutes - START)).round())
+}
+
+/// Returns how many minutes late the script's second bake passed, or infinity if the job failed.
+fn job_delay(outcome: &Outcome) -> f64 {
+    let summary = &outcome.summary;
+    match summary.shipped_at {
+        Some(shipped_at) if summary.state == State::Passed && summary.held_at.is_none() => {
+            (summary.minute - shipped_at - f64::from(SECOND_BAKE_SECONDS) / 60.0).max(0.0)
+        }
+        _ => f64::INFINITY,
+    }
 }
 
 fn shares_since_shipping(outcome: &Outcome) -> &[u32] {
@@ -371,7 +432,7 @@ fn failing_release_does_not_regain_all_traffic_for_lack_of_evidence() {
         (FAILS_A_TENTH, 3_202),
         (BAD_MACHINE, 3_221),
     ] {
-        let outcome = &scene.play(&healthy_services(seed, 1, &(0.3..3.0)))[0];
+        let outcome = &scene.play(&healthy_services(seed, 1, &LOW_RATES))[0];
         let shares = &shares_since_shipping(outcome)[1..];
         assert!(
             !shares.is_empty() && !shares.contains(&100),
@@ -422,7 +483,7 @@ fn trying_a_broken_old_release_costs_little() {
 
 #[test]
 fn hanging_old_release_gets_no_more_traffic_when_its_errors_look_like_a_cold_start() {
-    let outcomes = OLD_HANGS.play(&healthy_services(3_202, 1, &(0.3..3.0)));
+    let outcomes = OLD_HANGS.play(&healthy_services(3_202, 1, &LOW_RATES));
     assert!(
         !shares_since_shipping(&outcomes[0]).contains(&50),
         "{outcomes:?}"
@@ -474,13 +535,15 @@ fn healthy_release_ends_up_with_all_traffic() {
     });
 }
 
-/// Set `TRIMTAB_BLESS=1` to update the table.
+/// Set `TRIMTAB_BLESS=1` to update the tables.
 #[test]
 #[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
-fn docs_table_matches_the_scenes() {
-    let services = healthy_services(DOCS_FIRST_SEED, DOCS_SERVICES, &RATES);
-    let rows = SCENES.map(|scene| scene.table_row(scene.play(&services)));
-    compare_with_docs(TABLE_HEADER, &rows.join("\n"));
+fn docs_tables_match_the_scenes() {
+    for (title, rates) in [("Scene", RATES), ("Scene, at low traffic", LOW_RATES)] {
+        let services = healthy_services(DOCS_FIRST_SEED, DOCS_SERVICES, &rates);
+        let rows = SCENES.map(|scene| scene.table_row(scene.play(&services)));
+        compare_with_docs(&format!("| {title} {COLUMNS}"), &rows.join("\n"));
+    }
 }
 
 #[test]
@@ -494,7 +557,7 @@ fn print_each_scene() {
     let filter = std::env::var("TRIMTAB_SIM_SCENE").unwrap_or_default();
     let services = healthy_services(seeds.start, seeds.clone().count(), &rates);
 
-    let mut table = TABLE_HEADER.to_owned();
+    let mut table = format!("| Scene {COLUMNS}");
     for scene in SCENES.iter().filter(|scene| scene.0.contains(&filter)) {
         let outcomes = scene.play(&services);
         for ((seed, service), outcome) in services.iter().zip(&outcomes) {

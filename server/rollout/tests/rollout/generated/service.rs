@@ -36,6 +36,8 @@ pub(crate) struct Service {
     pub(crate) fault: Option<Fault>,
     /// Faults that are timed from the moment the canary ships, instead of the rollout's start.
     pub(crate) faults_after_shipping: Vec<Fault>,
+    /// How long the simulation continues after the canary ships, at a minimum.
+    pub(crate) minutes_after_shipping: f64,
     /// Whether callers eject an instance that fails every request while its peers don't.
     pub(crate) has_ejection: bool,
     /// How much traffic history the registry has when the rollout starts.
@@ -96,6 +98,9 @@ pub(crate) enum Effect {
     /// Each instance can only carry this fraction of its normal full load, and returns `status` for
     /// the excess.
     Overload { fraction: f64, status: u16 },
+    /// Work piles up for as long as the fault applies. After `minutes`, the error rate starts to
+    /// rise by `growth` per minute.
+    Backlog { minutes: f64, growth: f64 },
     /// Outsiders request missing pages, adding this fraction of the normal traffic.
     Scanner(f64),
 }
@@ -131,6 +136,7 @@ impl Service {
             },
             slow_requests: f64::from(random.random_bool(0.1)) * random.random_range(0.01..0.1),
             faults_after_shipping: Vec::new(),
+            minutes_after_shipping: 40.0,
             has_ejection: false,
         }
     }

@@ -47,6 +47,8 @@ pub(super) struct Traffic<'a> {
     releases: [Release; 2],
     /// The heavy user moves to the canary once its share exceeds this value.
     heavy_bucket: f64,
+    /// How long an [`Effect::Backlog`] has been building up.
+    backlog_minutes: f64,
 }
 
 struct Release {
@@ -103,6 +105,7 @@ impl<'a> Traffic<'a> {
         Self {
             service,
             heavy_bucket: random.random(),
+            backlog_minutes: 0.0,
             random,
             releases,
         }
@@ -193,6 +196,10 @@ impl<'a> Traffic<'a> {
                 Effect::Overload { fraction, status } => {
                     let limit = fraction * service.requests_per_second / service.instances as f64;
                     behavior.fail(1.0 - limit / load.max(limit), status);
+                }
+                Effect::Backlog { minutes, growth } => {
+                    let fraction = growth * (self.backlog_minutes - minutes);
+                    behavior.fail(fraction.clamp(0.0, 1.0), 500);
                 }
                 Effect::Scanner(fraction) => behavior.scans += fraction,
             }
@@ -318,6 +325,19 @@ impl<'a> Traffic<'a> {
             }
         }
         rows
+    }
+
+    /// Grows the backlog for one interval, or clears it if the canary's share is low enough.
+    pub(super) fn update_backlog(&mut self, at: Moment) {
+        let is_growing = self.service.faults_at(at).any(|fault| {
+            matches!(fault.effect, Effect::Backlog { .. })
+                && fault.location.includes(true, 0, at.share)
+        });
+        if is_growing {
+            self.backlog_minutes += INTERVAL_SECONDS / 60.0;
+        } else {
+            self.backlog_minutes = 0.0;
+        }
     }
 
     /// Runs the autoscaler for one interval.
