@@ -34,6 +34,8 @@ pub struct StepProgress {
     pub waits_for: ::core::option::Option<RolloutFinding>,
     #[prost(message, optional, tag = "8")]
     pub next_move: ::core::option::Option<super::super::v1::NextMove>,
+    #[prost(uint32, tag = "9")]
+    pub resumed_intervals: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Incidents {
@@ -51,6 +53,13 @@ pub struct Incidents {
     pub step_back_reason: ::core::option::Option<RolloutFinding>,
     #[prost(message, optional, tag = "7")]
     pub control_failure: ::core::option::Option<ControlFailure>,
+    #[prost(message, optional, tag = "8")]
+    pub blip: ::core::option::Option<Blip>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Blip {
+    #[prost(uint32, tag = "1")]
+    pub baked_intervals: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ControlFailure {

@@ -109,12 +109,15 @@ impl Analyzer {
 
         self.progress = StepProgress {
             step: Some(index),
+            resumed_intervals: self.resumable_intervals(rollout),
             started_at_ms: rollout.step_started_at.as_millis(),
             ..StepProgress::default()
         };
         self.highest_step = self.highest_step.max(index);
         if rollout.phase.detour().is_some() {
             self.incidents.healthy_intervals = 0;
+        } else {
+            self.incidents.blip = None;
         }
 
         let step = Step::new(&rollout.plan, index);
@@ -174,7 +177,7 @@ impl Analyzer {
     /// Returns a checkpoint from which another leader can resume.
     pub fn checkpoint(&self) -> RolloutCheckpoint {
         let progress = StepProgress {
-            counted_intervals: self.counted_intervals(),
+            counted_intervals: self.progress.resumed_intervals + self.counted_intervals(),
             ..self.progress.clone()
         };
         RolloutCheckpoint {
@@ -234,11 +237,7 @@ impl Analyzer {
         self.progress.elapsed_intervals > 0 || !self.awaits_callers
     }
 
-    fn step(&self, rollout: &Rollout) -> Option<Step> {
-        let index = self.progress.step?;
-        Some(Step::new(&rollout.plan, index))
-    }
-
+    /// Returns the intervals with traffic since the step last started.
     fn counted_intervals(&self) -> u32 {
         self.services
             .iter()

@@ -6,9 +6,10 @@ use super::Analyzer;
 use crate::analysis::Analysis;
 use crate::messages::summary;
 use crate::reason::{Clause, Reason};
-use crate::step::{self, INTERVALS_PER_MINUTE, LONG_WINDOW, Stage};
+use crate::step::{self, INTERVALS_PER_MINUTE, LONG_WINDOW, SETTLING, Stage, Step};
 
-/// Maximum number of intervals for a step that's being repeated after a step back.
+/// Maximum number of intervals for a step that's being repeated after a step back. After a blip,
+/// it's [`SETTLING`] instead.
 const REPEATED_STEP_MAX: u32 = 10 * INTERVALS_PER_MINUTE;
 
 /// Request count at which a low-traffic step stops getting extra time to collect data.
@@ -18,17 +19,55 @@ const COLLECTION_REQUESTS_MAX: u64 = 4_000;
 const COLLECTION_BAKES_MAX: u32 = 12;
 
 impl Analyzer {
-    /// Returns whether the step has had enough intervals with traffic.
-    pub(super) fn is_step_complete(&self, rollout: &Rollout) -> bool {
-        self.intervals_left(rollout) == 0 && self.has_full_windows(rollout)
+    /// Returns the current step, shortened if it's being repeated or resumed.
+    ///
+    /// The signals see the shortened step too, so they apply the conditions for ending a bake in
+    /// time.
+    pub(super) fn step(&self, rollout: &Rollout) -> Option<Step> {
+        let intervals_max = match (rollout.phase.detour(), self.incidents.blip) {
+            (None, _) => u32::MAX,
+            (Some(_), None) => REPEATED_STEP_MAX,
+            (Some(_), Some(_)) => SETTLING,
+        };
+        Some(Step {
+            intervals: self.planned_intervals(rollout).min(intervals_max),
+            ..Step::new(&rollout.plan, self.progress.step?)
+        })
     }
 
-    pub(super) fn intervals_left(&self, rollout: &Rollout) -> u32 {
-        let mut needed_intervals = self.planned_intervals(rollout);
-        if rollout.phase.detour().is_some() {
-            needed_intervals = needed_intervals.min(REPEATED_STEP_MAX);
+    /// Returns how many more intervals with traffic the step needs before it's complete.
+    pub(crate) fn intervals_left(&self, rollout: &Rollout) -> u32 {
+        let needed = self.step(rollout).map_or(0, |step| step.intervals);
+        let uncounted = needed.saturating_sub(self.counted_intervals());
+        uncounted.max(self.intervals_until_full_windows(rollout))
+    }
+
+    /// Returns whether the step has had enough intervals with traffic.
+    pub(super) fn is_step_complete(&self, rollout: &Rollout) -> bool {
+        self.intervals_left(rollout) == 0
+    }
+
+    /// Returns how many intervals of a bake that's returning from a blip needn't be repeated.
+    ///
+    /// A bake only resumes after its first step back, or a release that fails in bursts could pass
+    /// between two of them. At least `LONG_WINDOW` remains, so the verdict rests on full windows.
+    pub(super) fn resumable_intervals(&self, rollout: &Rollout) -> u32 {
+        let can_resume =
+            rollout.phase == Phase::Baking && rollout.has_all_traffic() && rollout.steps_back == 1;
+        match (self.incidents.blip, rollout.step()) {
+            (Some(blip), Some(index)) if can_resume => {
+                let planned = Step::new(&rollout.plan, index).intervals;
+                blip.baked_intervals
+                    .min(planned.saturating_sub(LONG_WINDOW))
+            }
+            _ => 0,
         }
-        needed_intervals.saturating_sub(self.counted_intervals())
+    }
+
+    /// Restarts a bake's timer, keeping the accumulated evidence.
+    pub(super) fn restart_bake(&mut self) {
+        self.progress.resumed_intervals = 0;
+        self.services.iter_mut().for_each(Analysis::restart_clock);
     }
 
     /// Returns the intervals until the step's planned duration has elapsed.
@@ -54,7 +93,12 @@ impl Analyzer {
     /// Returns whether this leader has observed `LONG_WINDOW` intervals of the step. A step shorter
     /// than that must have been observed for its full length.
     pub(super) fn has_full_windows(&self, rollout: &Rollout) -> bool {
-        self.until_observed(self.planned_intervals(rollout).min(LONG_WINDOW)) == 0
+        self.intervals_until_full_windows(rollout) == 0
+    }
+
+    fn intervals_until_full_windows(&self, rollout: &Rollout) -> u32 {
+        let needed = self.step(rollout).map_or(0, |step| step.intervals);
+        self.until_observed(needed.min(LONG_WINDOW))
     }
 
     /// Returns the intervals until this leader has observed `count` of the step in every service.
@@ -63,11 +107,14 @@ impl Analyzer {
             .services
             .iter()
             .map(|service| service.clock().observed_intervals);
-        count.saturating_sub(observed.min().unwrap_or(count))
+        count.saturating_sub(observed.min().unwrap_or(0))
     }
 
+    /// Returns the step's duration in the plan, less any that a resumed bake carried over.
     fn planned_intervals(&self, rollout: &Rollout) -> u32 {
-        self.step(rollout).map_or(0, |step| step.intervals)
+        let planned = |index| Step::new(&rollout.plan, index).intervals;
+        let planned = self.progress.step.map_or(0, planned);
+        planned.saturating_sub(self.progress.resumed_intervals)
     }
 
     /// Returns the move that follows a passed step: either a planned pause or the next step.

@@ -6,7 +6,6 @@ use trimtab_registry::rollout::{Cause, Finding, Move, Phase, Rollout};
 use trimtab_registry::state::Registry;
 
 use super::Analyzer;
-use crate::analysis::Analysis;
 use crate::assessment::Classification;
 use crate::moves::{self, Action, ActionWithReason, Inputs};
 use crate::reason::{Clause, Reason};
@@ -80,7 +79,7 @@ impl Analyzer {
         // pass after one healthy minute.
         let is_service_worse = self.any_signal_is(&[Classification::ServiceWorse]);
         if is_waiting && is_service_worse && rollout.phase == Phase::Baking {
-            self.services.iter_mut().for_each(Analysis::restart_clock);
+            self.restart_bake();
         }
 
         // Operators are normally notified by the hold. If the canary starts failing while the
@@ -175,7 +174,7 @@ impl Analyzer {
         is_first
     }
 
-    fn has_worse_canary(&self) -> bool {
+    pub(super) fn has_worse_canary(&self) -> bool {
         self.classifications()
             .any(|classification| classification >= Classification::WorseUnderLoad)
     }

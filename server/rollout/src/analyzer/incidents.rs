@@ -1,13 +1,14 @@
 //! Tracks what a rollout remembers about recent problems while it steps back and returns.
 
-use trimtab_proto::internal::v1::ControlFailure;
+use trimtab_proto::internal::v1::{Blip, ControlFailure};
 use trimtab_registry::rollout::{Phase, Rollout};
 
 use super::Analyzer;
 use crate::assessment::Classification;
+use crate::health::Condition;
 use crate::moves::{self, Dependency};
 use crate::reason::Reason;
-use crate::step::{SETTLING, TREND, WAIT_MAX};
+use crate::step::{SETTLING, Stage, TREND, WAIT_MAX};
 
 /// What this leader knows about failing dependencies.
 #[derive(Debug, Default)]
@@ -80,6 +81,7 @@ impl Analyzer {
         }
         incidents.dependency_intervals += u32::from(waits_for_dependency);
         self.forget_old_incidents(rollout);
+        self.update_blip(rollout, is_healthy && !is_idle);
 
         // Traffic during an outage can't show that the canary is healthy, so restart the step once
         // the service recovers.
@@ -90,6 +92,33 @@ impl Analyzer {
                 self.start_step(rollout);
             }
         }
+    }
+
+    /// Ends a blip if a canary looks worse than its control, or else counts a healthy interval
+    /// toward the interrupted bake.
+    fn update_blip(&mut self, rollout: &Rollout, is_healthy: bool) {
+        // Without a detour, the step back was proposed but never applied.
+        if rollout.phase.detour().is_none() || self.is_canary_implicated() {
+            if self.incidents.blip.take().is_some() {
+                for service in &mut self.services {
+                    service.needs_checkpoint = true;
+                }
+            }
+            return;
+        }
+
+        let is_after_bake_step = self.step(rollout).map(|step| step.stage) > Some(Stage::Bake);
+        if let Some(blip) = &mut self.incidents.blip {
+            blip.baked_intervals += u32::from(is_healthy && is_after_bake_step);
+        }
+    }
+
+    /// Returns whether a canary has a problem that its control doesn't share.
+    fn is_canary_implicated(&self) -> bool {
+        let mut findings = self.services.iter().flat_map(|service| &service.findings);
+        findings.any(|findings| findings.conditions.canary == Condition::Failing)
+            || self.any_signal_is(&[Classification::Suspected])
+            || self.has_worse_canary()
     }
 
     fn forget_old_incidents(&mut self, rollout: &Rollout) {
@@ -111,6 +140,13 @@ impl Analyzer {
     }
 
     pub(super) fn record_step_back(&mut self, rollout: &Rollout, reason: &Reason) {
+        // Only a sudden outage can be a blip. A gradual degradation may be an overload that needs
+        // the full length of each step to build up again.
+        if reason.is_outage() && !self.is_canary_implicated() {
+            let baked_intervals = self.counted_intervals();
+            self.incidents.blip = Some(Blip { baked_intervals });
+        }
+
         let incidents = &mut self.incidents;
         incidents.step_back_reason = Some(reason.render_wait(rollout));
         if reason.is_outage() {

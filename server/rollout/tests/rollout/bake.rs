@@ -34,7 +34,7 @@ fn pass_and_switch(world: &mut World) {
     world.log.shift("s", switch_to("v2"));
 }
 
-fn switched() -> World {
+pub(crate) fn switched() -> World {
     let mut world = with_canary(25, HEALTHY);
     pass_and_switch(&mut world);
     world

@@ -11,6 +11,7 @@
 )]
 
 mod bake;
+mod blips;
 mod cases;
 mod decisions;
 mod dependencies;

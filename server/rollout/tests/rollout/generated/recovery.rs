@@ -535,6 +535,22 @@ fn healthy_release_ends_up_with_all_traffic() {
     });
 }
 
+#[test]
+fn blip_barely_delays_the_job() {
+    for (scene, minutes) in [(BLIP, 2.0), (LATE_BLIP, 8.0)] {
+        check(&[scene], 20.0, |outcome| {
+            !outcome.is_script || job_delay(outcome) <= minutes
+        });
+    }
+}
+
+#[test]
+fn job_does_not_pass_between_recurring_problems() {
+    check(&[BURSTS, SLOW_OVERLOAD], 3.0, |outcome| {
+        job_delay(outcome).is_infinite()
+    });
+}
+
 /// Set `TRIMTAB_BLESS=1` to update the tables.
 #[test]
 #[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
