@@ -238,7 +238,7 @@ function rejectionNotice({ action, overrides }, error) {
       'div.actions',
       {},
       error.actions
-        .map(suggestedAction)
+        .map((action) => suggestedAction(action))
         .map((suggested) => suggested && actionButton({ ...suggested, label: suggested.title })),
       choice('Refresh preview', overrides),
       offered.map((name) => choice(`Preview with --${name}`, [...overrides, name])),

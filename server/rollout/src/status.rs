@@ -51,7 +51,7 @@ struct Release<'a> {
 ///
 /// `checkpoint` comes from [`current_checkpoint`](crate::current_checkpoint). `alarms` are those of
 /// the rollout's services, which show problems that a comparison of the releases can't.
-pub fn of_rollout(
+pub fn for_rollout(
     registry: &Registry,
     rollout: &Rollout,
     checkpoint: &RolloutCheckpoint,
@@ -81,7 +81,11 @@ pub fn of_rollout(
 }
 
 /// Returns the status of a service's latest deploy, if it has one, from the deploy record alone.
-pub fn of_deploy(registry: &Registry, service: &Service, alarms: &[Alarm]) -> Option<DeployStatus> {
+pub fn for_deploy(
+    registry: &Registry,
+    service: &Service,
+    alarms: &[Alarm],
+) -> Option<DeployStatus> {
     let previous = service.rollback_weights();
     let old = previous.iter().flat_map(|weights| weights.iter());
     let release = Release {
@@ -147,7 +151,8 @@ impl Situation<'_> {
     /// Names the old releases, such as "v41" or "cart v16, catalog v41".
     fn old_names(&self) -> String {
         let name = |release| self.qualified(release, join_groups(&release.old));
-        Vec::from_iter(self.releases.iter().map(name)).join(", ")
+        let names: Vec<_> = self.releases.iter().map(name).collect();
+        names.join(", ")
     }
 }
 
@@ -158,5 +163,6 @@ impl Release<'_> {
 }
 
 fn join_groups(groups: &[GroupName]) -> String {
-    Vec::from_iter(groups.iter().map(GroupName::as_str)).join("+")
+    let names: Vec<_> = groups.iter().map(GroupName::as_str).collect();
+    names.join("+")
 }

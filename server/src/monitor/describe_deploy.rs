@@ -86,7 +86,7 @@ impl DeployState {
             .and_then(|rollout| rollout.canary(service.name()));
         let status = match canary {
             Some(canary) if canary.group == deploy.release => None,
-            _ => status::of_deploy(&self.registry, service, alarms),
+            _ => status::for_deploy(&self.registry, service, alarms),
         };
         Some(v1::Deploy {
             group: deploy.release.to_string(),

@@ -80,7 +80,7 @@ pub(crate) fn describe(
         route_revision: rollout.route_revision.0,
         teardown_in: teardown_in.map(convert::duration),
         warnings,
-        status: Some(status::of_rollout(registry, rollout, &checkpoint, alarms)),
+        status: Some(status::for_rollout(registry, rollout, &checkpoint, alarms)),
     }
 }
 

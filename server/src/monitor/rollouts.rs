@@ -146,7 +146,11 @@ impl Monitor {
 
     /// Returns the alarms of a rollout's services, or the cached ones if the replicas are slow.
     async fn current_alarms(&self, rollout: &Rollout) -> Vec<Alarm> {
-        let services = Vec::from_iter(rollout.canaries.iter().map(|canary| canary.service.clone()));
+        let services: Vec<_> = rollout
+            .canaries
+            .iter()
+            .map(|canary| canary.service.clone())
+            .collect();
         match timeout(PEER_TIMEOUT, self.describe_named(&services)).await {
             Ok(Ok(services)) => services
                 .into_iter()

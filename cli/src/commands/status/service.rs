@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use trimtab_admin::percent::Percent;
 use trimtab_proto::v1::{
-    Alarm, Deploy, DeployStatus, DescribeResponse, DrainedInstance, GroupState, GroupStatus,
-    InstanceDetail,
+    Alarm, AlarmKind, Deploy, DeployStatus, DescribeResponse, DrainedInstance, GroupState,
+    GroupStatus, InstanceDetail,
 };
 use trimtab_registry::plural::pluralize;
 
@@ -50,9 +50,10 @@ fn render_header(status: &DescribeResponse) -> String {
         text.push_str(&wrapped("policy:", PLAIN, &overrides));
     }
 
+    let alarms: Vec<_> = status.alarms.iter().map(without_repeated_status).collect();
     if let Some(rollout) = &status.rollout {
         text.push_str(&rollout_line("", rollout));
-        text.push_str(&render_deploy_details(rollout.status(), &status.alarms));
+        text.push_str(&render_deploy_details(rollout.status(), &alarms));
     }
     if let Some(Deploy {
         group,
@@ -62,14 +63,25 @@ fn render_header(status: &DescribeResponse) -> String {
     {
         let summary = deploy::summary(group, deploy);
         text.push_str(&wrapped("deploy:", deploy::style(deploy), &summary));
-        text.push_str(&render_deploy_details(deploy, &status.alarms));
+        text.push_str(&render_deploy_details(deploy, &alarms));
     }
     text.push_str(&render_caller_summary(status));
-    text.push_str(&alarm::list(&status.alarms));
+    text.push_str(&alarm::list(&alarms));
     for warning in &status.warnings {
         text.push_str(&wrapped("warning:", NOTICE, warning));
     }
     text
+}
+
+/// Reduces a hold's alarm to its message, since the rest repeats the rollout's status.
+fn without_repeated_status(alarm: &Alarm) -> Alarm {
+    let mut alarm = alarm.clone();
+    if alarm.kind() == AlarmKind::RolloutHeld {
+        alarm.details.clear();
+        alarm.advice.clear();
+        alarm.action = None;
+    }
+    alarm
 }
 
 /// Renders a deploy's reasons, except for those that `alarms` will give, and then its advice.
@@ -81,7 +93,8 @@ fn render_deploy_details(deploy: &DeployStatus, alarms: &[Alarm]) -> String {
         !given.any(|given| given.eq_ignore_ascii_case(reason))
     };
     let reasons = deploy.reasons.iter().filter(is_new);
-    String::from_iter(reasons.map(|reason| deploy::line(reason))) + &deploy::render_advice(deploy)
+    let text: String = reasons.map(|reason| deploy::line(reason)).collect();
+    text + &deploy::render_advice(deploy)
 }
 
 /// Renders the group table and its notes.

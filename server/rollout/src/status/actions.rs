@@ -59,8 +59,9 @@ impl Suggestions<'_> {
 
 impl Situation<'_> {
     pub(super) fn actions(&self, condition: DeployCondition) -> Vec<SuggestedAction> {
-        let Some(release) = self.releases.first().filter(|_| self.is_current) else {
-            return Vec::new();
+        let release = match self.releases.first() {
+            Some(release) if self.is_current => release,
+            _ => return Vec::new(),
         };
         let live = self.rollout.filter(|rollout| rollout.is_live());
         let mut suggestions = Suggestions {
@@ -187,7 +188,9 @@ impl Situation<'_> {
 
         let mut releases = self.releases.iter();
         let stranded = releases.find(|each| each.service.capacity_of(&each.old) == 0);
-        if let Some(stranded) = stranded.filter(|_| !rollout.has_all_traffic()) {
+        if let Some(stranded) = stranded
+            && !rollout.has_all_traffic()
+        {
             let start = format!(
                 "Start instances of {}",
                 self.qualified(stranded, join_groups(&stranded.old))
@@ -257,7 +260,10 @@ impl Situation<'_> {
                 }
             } else if self.is_old_release_spare(release) {
                 for old in release.old.iter().filter(|old| is_running(old)) {
-                    let advice = format!("To stop {}", self.qualified(release, old));
+                    let advice = format!(
+                        "Once you won't need to roll back, stop {}",
+                        self.qualified(release, old)
+                    );
                     suggestions.offer(advice, teardown(old));
                 }
             }

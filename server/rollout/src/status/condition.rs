@@ -25,8 +25,10 @@ impl Situation<'_> {
     /// Returns the deploy's most important problem, if it has one.
     pub(super) fn problem(&self) -> Option<Problem<'_>> {
         let (condition, source) = self.find_problem()?;
-        let only_release = self.releases.first().filter(|_| self.releases.len() == 1);
-        let release = source.map(|(release, _)| release).or(only_release);
+        let release = match (source, &self.releases[..]) {
+            (Some((release, _)), _) | (None, [release]) => Some(release),
+            (None, _) => None,
+        };
 
         let (service, new, old) = match release {
             Some(release) => (

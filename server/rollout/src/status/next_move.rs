@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use trimtab_proto::duration;
 use trimtab_proto::internal::v1::{Diagnosis, RolloutCheckpoint};
-use trimtab_proto::v1::{MoveKind, NextMove};
+use trimtab_proto::v1::{DeployCondition, MoveKind, NextMove};
 use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Phase, Rollout};
 use trimtab_registry::route::WHOLE;
@@ -85,10 +85,8 @@ impl Expected {
     fn describe(self, rollout: &Rollout, when: &str) -> String {
         let noun = rollout.noun();
         let share = |step: Option<u32>| percent(step.map_or(0, |step| rollout.plan.share(step)));
-        let (down, up) = (
-            share(rollout.step_back_target()),
-            share(rollout.return_target()),
-        );
+        let down = share(rollout.step_back_target());
+        let up = share(rollout.return_target());
 
         match self {
             Self::Advance(_) if rollout.is_held() => {
@@ -195,9 +193,18 @@ impl Situation<'_> {
             let is_partial = (1..WHOLE).contains(&release.weight());
             !release.old.is_empty() && (is_partial || release.needs_verdict())
         });
-        let needs_attention = self.is_current && (is_unfinished || self.problem().is_some());
-        needs_attention
-            .then(|| no_move("Nothing is analyzing it, so traffic won't move automatically".into()))
+        let has_problem = self.problem().is_some();
+        if !self.is_current || !(is_unfinished || has_problem) {
+            return None;
+        }
+
+        let description = match self.healthy_condition() {
+            DeployCondition::Passed if !has_problem => {
+                "The weights stay as they are until you change them"
+            }
+            _ => "Nothing is analyzing it, so traffic won't move automatically",
+        };
+        Some(no_move(description.into()))
     }
 }
 
@@ -229,10 +236,12 @@ fn no_move(description: String) -> NextMove {
 
 /// Returns the time until a completed rollout tears down its controls, if it's going to.
 pub fn time_until_teardown(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> Option<Duration> {
+    if !rollout.awaits_teardown {
+        return None;
+    }
+
     let plan = &rollout.plan;
-    let seconds = plan
-        .teardown_after_seconds
-        .filter(|_| rollout.awaits_teardown)?;
+    let seconds = plan.teardown_after_seconds?;
     let elapsed = step::interval(plan).saturating_mul(checkpoint.progress().elapsed_intervals);
     Some(Duration::from_secs(seconds.into()).saturating_sub(elapsed))
 }

@@ -55,10 +55,18 @@ impl Situation<'_> {
         problem: Option<&Problem<'_>>,
         steps_back: &[StepBack],
     ) -> Vec<String> {
+        let alarm = problem.and_then(|problem| problem.alarm);
         let mut reasons = Vec::new();
-        if let Some(alarm) = problem.and_then(|problem| problem.alarm) {
-            // This alarm would repeat the problem, and a rollout gives each release's errors below.
-            if !alarm.affects_every_release || self.analyzed_rollout().is_none() {
+        if let Some(alarm) = alarm {
+            // The analysis has figures for another window, which would seem to contradict these.
+            let waits_for = self.checkpoint.progress().waits_for.as_ref();
+            let has_figures = waits_for.is_some_and(|finding| {
+                matches!(
+                    finding.cause(),
+                    RolloutCause::Analysis | RolloutCause::ServiceWorse
+                )
+            });
+            if !has_figures {
                 reasons.push(alarm.message.clone());
             }
             if !alarm.likely_cause.is_empty() {
@@ -70,10 +78,10 @@ impl Situation<'_> {
             reasons.extend(explain(rollout, self.checkpoint).sentences);
             reasons.extend(describe_steps_back(rollout, steps_back));
 
-            let went_wrong = problem.is_some() && rollout.is_under_analysis()
-                || rollout.steps_back > 0
-                || rollout.state() == State::RolledBack;
-            if went_wrong {
+            let has_stopped = rollout.steps_back > 0
+                || rollout.state() == State::RolledBack
+                || (rollout.is_held() && problem.is_some());
+            if has_stopped {
                 reasons.extend(self.describe_harm(rollout));
             }
             reasons.extend(self.describe_missing_baseline(rollout));
@@ -164,20 +172,19 @@ impl Situation<'_> {
     }
 }
 
-/// Lists the steps back and gives the first one's reason, unless the rollout has only just made it.
-fn describe_steps_back(rollout: &Rollout, steps_back: &[StepBack]) -> Option<String> {
-    let first = steps_back.first()?;
-    if steps_back.len() == 1 && rollout.phase.is_descending() {
-        return None;
-    }
+/// Lists the steps back and gives the first one's reason, unless that's the current reason.
+fn describe_steps_back(rollout: &Rollout, steps_back: &[StepBack]) -> Vec<String> {
+    let first = match steps_back {
+        [] => return Vec::new(),
+        [_] if rollout.phase.detour().is_some() => return Vec::new(),
+        [first, ..] => first,
+    };
 
     let mut path = String::new();
     let mut share = None;
     for step in steps_back {
-        let (from, to) = (
-            percent(step.from_basis_points),
-            percent(step.to_basis_points),
-        );
+        let from = percent(step.from_basis_points);
+        let to = percent(step.to_basis_points);
         path += &match share {
             None => format!("from {from}% to {to}%"),
             Some(share) if share == step.from_basis_points => format!(", then {to}%"),
@@ -185,8 +192,8 @@ fn describe_steps_back(rollout: &Rollout, steps_back: &[StepBack]) -> Option<Str
         };
         share = Some(step.to_basis_points);
     }
-    Some(format!(
-        "it stepped back {path}. At first, {}",
-        first.reason
-    ))
+    vec![
+        format!("the {} stepped back {path}", rollout.noun()),
+        format!("what started it: {}", first.reason),
+    ]
 }

@@ -101,7 +101,11 @@ fn flags(plan: &Plan) -> Vec<String> {
     } = plan;
     let default = Plan::default();
     let shares = |shares: &[u32]| {
-        Vec::from_iter(shares.iter().map(|share| format!("{}%", percent(*share)))).join(",")
+        let percents: Vec<_> = shares
+            .iter()
+            .map(|share| format!("{}%", percent(*share)))
+            .collect();
+        percents.join(",")
     };
     let bake = if *is_bake { "--for" } else { "--bake" };
 
@@ -139,11 +143,10 @@ fn flags(plan: &Plan) -> Vec<String> {
         ),
     ];
 
-    let mut flags = Vec::from_iter(
-        options
-            .into_iter()
-            .filter_map(|(is_set, flag)| is_set.then_some(flag)),
-    );
+    let mut flags: Vec<_> = options
+        .into_iter()
+        .filter_map(|(is_set, flag)| is_set.then_some(flag))
+        .collect();
     flags.extend(
         teardown_after_seconds.map(|seconds| format!("--teardown-after {}", duration(seconds))),
     );

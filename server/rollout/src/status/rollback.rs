@@ -59,7 +59,7 @@ pub fn rollback_advice(
     let alarm = alarms
         .iter()
         .find(|alarm| is_about_rollback_target(alarm, service));
-    let current_problem = problem.as_ref().filter(|_| is_analyzed);
+    let current_problem = if is_analyzed { problem.as_ref() } else { None };
     if let Some(problem) = current_problem.or(alarm.map(|alarm| &alarm.message)) {
         return RollbackAdvice::Unsafe(format!("Rolling back may be unsafe: {problem}"), action);
     }

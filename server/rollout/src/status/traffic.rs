@@ -39,7 +39,7 @@ impl Situation<'_> {
             .releases
             .iter()
             .map(|release| self.describe_split(release));
-        Vec::from_iter(summaries).join("; ")
+        summaries.collect::<Vec<_>>().join("; ")
     }
 
     fn describe_split(&self, release: &Release<'_>) -> String {
@@ -72,7 +72,10 @@ impl Release<'_> {
     /// Returns the service's weights, starting with this release's if it has any.
     fn weights(&self) -> Vec<(&GroupName, u32)> {
         let route = self.service.route();
-        let mut weights = Vec::from_iter(route.into_iter().flat_map(|route| route.weights.iter()));
+        let mut weights: Vec<_> = route
+            .into_iter()
+            .flat_map(|route| route.weights.iter())
+            .collect();
         weights.sort_by_key(|(group, _)| *group != self.group);
         weights
     }

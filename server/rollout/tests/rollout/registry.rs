@@ -86,7 +86,7 @@ impl Log {
             let checkpoint = current_checkpoint(&after, None);
             offers::check(
                 self,
-                &status::of_rollout(&self.registry, &after, &checkpoint, &[]),
+                &status::for_rollout(&self.registry, &after, &checkpoint, &[]),
             );
         }
         Ok(outcome)

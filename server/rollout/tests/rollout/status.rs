@@ -186,7 +186,7 @@ fn verdict_lists_every_step_back_and_the_total_harm() {
     );
     assert_eq!(status.traffic_summary, "All traffic went back to v1");
     world.assert_status_contains(
-        "It stepped back from 100% to 90%, then 50%, then 1%. At first, with v2 at 100%",
+        "stepped back from 100% to 90%, then 50%, then 1%. What started it: with v2 at 100%",
     );
 
     // The first step back alone takes 15 s, at 20 requests per second.

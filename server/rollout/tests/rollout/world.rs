@@ -195,7 +195,7 @@ impl World {
     pub(crate) fn status_with(&self, alarms: &[Alarm]) -> DeployStatus {
         let rollout = self.log.rollout();
         let checkpoint = current_checkpoint(&rollout, self.controller.checkpoint(rollout.id));
-        status::of_rollout(&self.log.registry, &rollout, &checkpoint, alarms)
+        status::for_rollout(&self.log.registry, &rollout, &checkpoint, alarms)
     }
 
     #[track_caller]

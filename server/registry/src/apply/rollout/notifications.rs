@@ -81,14 +81,15 @@ impl Rollout {
         }
 
         // A rollback often follows a step back, but is reported from the share that did the harm.
-        let peak = self
-            .stepped_back_from()
-            .filter(|_| kind == NotificationKind::RolledBack);
+        let share = match (kind, self.stepped_back_from()) {
+            (NotificationKind::RolledBack, Some(origin)) => self.plan.share(origin),
+            _ => self.share(),
+        };
         self.notifications.push(Notification {
             revision,
             at,
             kind,
-            share: peak.map_or(self.share(), |step| self.plan.share(step)),
+            share,
             message: shortened(message, MESSAGE_BYTES_MAX),
         });
     }

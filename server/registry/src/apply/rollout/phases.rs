@@ -47,11 +47,14 @@ impl Rollout {
 
     /// Ends the rollout at its current step.
     pub(super) fn end(&mut self, verdict: Verdict, finding: Finding, change: &Change) {
-        let origin = self.stepped_back_from();
+        let origin = match verdict {
+            Verdict::RolledBack => self.stepped_back_from(),
+            _ => None,
+        };
         let ending = Ending {
             verdict,
             step: self.step(),
-            origin: origin.filter(|_| verdict == Verdict::RolledBack),
+            origin,
         };
         self.enter(Phase::Ended(ending), finding, change);
     }
