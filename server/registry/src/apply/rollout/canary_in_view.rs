@@ -65,6 +65,9 @@ impl Registry {
             rollouts.push(rollout);
         }
 
+        // A rollout reroutes each of its services, so it's listed once for each.
+        rollouts.sort_by_key(|rollout| rollout.id);
+        rollouts.dedup_by_key(|rollout| rollout.id);
         rollouts
             .into_iter()
             .flat_map(|rollout| &rollout.canaries)
