@@ -4,6 +4,9 @@ use std::fmt;
 
 use crate::v1::{DeployStatus, SuggestedAction};
 
+/// Maximum number of suggestions in a paragraph. A rollout can have one for each of its services.
+const ADVICE_MAX: usize = 5;
+
 impl DeployStatus {
     /// Returns the description of the next move, unless `progress` says it all.
     pub fn outlook(&self) -> Option<&str> {
@@ -25,7 +28,7 @@ impl DeployStatus {
         sentences.extend(self.reasons.iter().cloned());
         sentences.push(self.traffic_summary.clone());
         sentences.extend(self.outlook().map(str::to_owned));
-        sentences.extend(self.advice().map(ToString::to_string));
+        sentences.extend(self.advice().take(ADVICE_MAX).map(ToString::to_string));
 
         sentences.retain(|sentence| !sentence.is_empty());
         sentences.join(". ")

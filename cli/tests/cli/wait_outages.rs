@@ -11,7 +11,7 @@ use trimtab_tests::process::CommandOutput;
 use trimtab_tests::registry::Registry;
 
 use crate::changes::{Laggard, registry};
-use crate::trimtab;
+use crate::process::trimtab;
 
 /// Runs a command until it times out, killing the registry as soon as the command shows `count`.
 ///

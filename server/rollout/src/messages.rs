@@ -22,7 +22,7 @@ use crate::statistics::tally::{Segment, is_bucket_set};
 use crate::step::{INTERVALS_PER_MINUTE, describe_time};
 
 /// Maximum number of methods or response features listed in a message.
-const LISTED_MAX: usize = 3;
+pub(crate) const LISTED_MAX: usize = 3;
 
 /// Formats the findings for one service.
 pub(crate) struct MessageFormatter<'a> {
@@ -202,7 +202,7 @@ impl<'a> MessageFormatter<'a> {
 }
 
 /// Formats a list such as "a, b, c, and 2 more".
-fn truncated_list(items: &[String]) -> String {
+pub(crate) fn truncated_list(items: &[String]) -> String {
     match items.split_at(items.len().min(LISTED_MAX)) {
         (listed, []) => listed.join(", "),
         (listed, more) => format!("{}, and {} more", listed.join(", "), more.len()),

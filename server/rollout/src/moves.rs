@@ -310,7 +310,9 @@ fn evidence_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     if let Some(reason) = inputs.find(Classification::Inconclusive)
         && !(inputs.is_stepped_back() && unstable_service.is_some())
     {
-        return Some((wait, reason));
+        let expected =
+            unstable_service.and_then(|service| expect_step_back(inputs, service).expected);
+        return Some((wait, Reason { expected, ..reason }));
     }
     if let Some(reason) = unstable_service {
         return Some((Action::Wait(WAIT_MAX), expect_step_back(inputs, reason)));

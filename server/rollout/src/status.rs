@@ -3,6 +3,7 @@
 //! The CLI, the console, alarms, webhooks and Kubernetes Events only lay out a [`DeployStatus`].
 //! Each of its parts has one submodule, which is the only place to change when adding a situation.
 
+mod acceptance;
 mod actions;
 mod condition;
 pub(crate) mod next_move;
@@ -26,6 +27,7 @@ pub use self::condition::is_tolerated;
 pub use self::next_move::time_until_teardown;
 pub use self::reasons::explain;
 pub use self::rollback::{RollbackAdvice, control_problem, rollback_advice};
+use crate::messages::truncated_list;
 
 /// The facts that a status is derived from.
 struct Situation<'a> {
@@ -36,8 +38,6 @@ struct Situation<'a> {
     rollout: Option<&'a Rollout>,
     checkpoint: &'a RolloutCheckpoint,
     alarms: &'a [Alarm],
-    /// Whether this still describes the routes. If not, the status is only of historical interest.
-    is_current: bool,
 }
 
 /// A new release, and the ones that it replaces.
@@ -45,6 +45,8 @@ struct Release<'a> {
     service: &'a Service,
     group: &'a GroupName,
     old: Vec<GroupName>,
+    /// Whether the deploy still explains the service's route. If not, it's only history.
+    is_current: bool,
 }
 
 /// Returns the status of a rollout or bake.
@@ -58,24 +60,22 @@ pub fn for_rollout(
     alarms: &[Alarm],
 ) -> DeployStatus {
     let releases = rollout.canaries.iter().filter_map(|canary| {
+        let service = registry.service(&canary.service)?;
+        let current = current_rollout(registry, service);
         Some(Release {
-            service: registry.service(&canary.service)?,
+            service,
             group: &canary.group,
             old: canary.controls.clone(),
+            is_current: current.is_some_and(|current| current.id == rollout.id),
         })
-    });
-    let releases: Vec<_> = releases.collect();
-    let is_current = releases.iter().all(|release| {
-        current_rollout(registry, release.service).is_some_and(|current| current.id == rollout.id)
     });
 
     let situation = Situation {
         registry,
-        releases,
+        releases: releases.collect(),
         rollout: Some(rollout),
         checkpoint,
         alarms,
-        is_current,
     };
     situation.status()
 }
@@ -92,6 +92,7 @@ pub fn for_deploy(
         service,
         group: &service.deploy()?.release,
         old: old.map(|(group, _)| group.clone()).collect(),
+        is_current: true,
     };
 
     let situation = Situation {
@@ -100,7 +101,6 @@ pub fn for_deploy(
         rollout: None,
         checkpoint: &RolloutCheckpoint::default(),
         alarms,
-        is_current: true,
     };
     Some(situation.status())
 }
@@ -118,8 +118,9 @@ impl Situation<'_> {
             Some(problem) => problem.condition,
             None => self.healthy_condition(),
         };
-        let next_move = self.next_move();
+        let next_move = self.next_move(problem.as_ref());
         let steps_back = self.steps_back();
+        let actions = self.actions(condition, problem.as_ref());
 
         DeployStatus {
             condition: condition.into(),
@@ -130,7 +131,7 @@ impl Situation<'_> {
             traffic: self.traffic(),
             traffic_summary: self.traffic_summary(),
             next_move,
-            actions: self.actions(condition),
+            actions,
             steps_back,
         }
     }
@@ -138,6 +139,10 @@ impl Situation<'_> {
     /// Returns the rollout if it's live or monitoring.
     fn analyzed_rollout(&self) -> Option<&Rollout> {
         self.rollout.filter(|rollout| rollout.is_under_analysis())
+    }
+
+    fn current_releases(&self) -> impl Iterator<Item = &Release<'_>> {
+        self.releases.iter().filter(|release| release.is_current)
     }
 
     /// Prefixes `groups` with their service if the deploy has several.
@@ -152,7 +157,7 @@ impl Situation<'_> {
     fn old_names(&self) -> String {
         let name = |release| self.qualified(release, join_groups(&release.old));
         let names: Vec<_> = self.releases.iter().map(name).collect();
-        names.join(", ")
+        truncated_list(&names)
     }
 }
 

@@ -1,14 +1,17 @@
 //! Describes a service's latest deploy and rollout for `status` and the console (pure).
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use trimtab_proto::internal::v1::RolloutCheckpoint;
-use trimtab_proto::v1::{self, Alarm, DeployAnalysis, DescribeResponse};
+use trimtab_proto::v1::{self, Alarm, DeployAnalysis, DeployStatus, DescribeResponse};
 use trimtab_registry::deploy::Analysis;
 use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Rollout;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
+use trimtab_rollout::current_checkpoint;
 use trimtab_rollout::status::{self, RollbackAdvice};
 
 use crate::convert;
@@ -23,6 +26,47 @@ pub(crate) struct DeployState {
     rollout: Option<Arc<Rollout>>,
     /// The leader's checkpoint for `rollout`, if it was fetched.
     pub(super) latest_checkpoint: Option<RolloutCheckpoint>,
+}
+
+/// The statuses of the rollouts in a page of services. All of a rollout's services share one.
+pub(super) struct RolloutStatuses {
+    alarms_by_service: HashMap<String, Vec<Alarm>>,
+    by_id: HashMap<Revision, (RolloutCheckpoint, DeployStatus)>,
+}
+
+impl RolloutStatuses {
+    /// Takes the alarms from `services`. If a service is listed twice, the later entry wins.
+    pub(super) fn new<'a>(services: impl Iterator<Item = &'a DescribeResponse>) -> Self {
+        let mut alarms_by_service = HashMap::new();
+        for service in services {
+            if service.alarms.is_empty() {
+                alarms_by_service.remove(&service.service);
+            } else {
+                alarms_by_service.insert(service.service.clone(), service.alarms.clone());
+            }
+        }
+        Self {
+            alarms_by_service,
+            by_id: HashMap::new(),
+        }
+    }
+
+    fn get(
+        &mut self,
+        deploy: &DeployState,
+        rollout: &Rollout,
+    ) -> &(RolloutCheckpoint, DeployStatus) {
+        self.by_id.entry(rollout.id).or_insert_with(|| {
+            let canaries = rollout.canaries.iter();
+            let alarms =
+                canaries.filter_map(|canary| self.alarms_by_service.get(canary.service.as_str()));
+            let alarms: Vec<_> = alarms.flatten().cloned().collect();
+
+            let checkpoint = current_checkpoint(rollout, deploy.latest_checkpoint.clone());
+            let status = status::for_rollout(&deploy.registry, rollout, &checkpoint, &alarms);
+            (checkpoint, status)
+        })
+    }
 }
 
 impl DeployState {
@@ -52,16 +96,25 @@ impl DeployState {
     }
 
     /// Adds the deploy and rollout to a service's description, whose alarms must be complete.
-    pub(super) fn describe(&self, name: &ServiceName, description: &mut DescribeResponse) {
+    pub(super) fn describe(
+        &self,
+        name: &ServiceName,
+        description: &mut DescribeResponse,
+        statuses: &mut RolloutStatuses,
+    ) {
         let Some(service) = self.registry.service(name) else {
             return;
         };
 
         if let Some(rollout) = &self.rollout {
-            let latest = self.latest_checkpoint.clone();
-            let alarms = &description.alarms;
-            let described =
-                describe_rollout::describe(&self.registry, rollout, latest, alarms, Some(name));
+            let (checkpoint, status) = statuses.get(self, rollout);
+            let described = describe_rollout::with_status(
+                &self.registry,
+                rollout,
+                checkpoint,
+                status.clone(),
+                Some(name),
+            );
             if rollout.is_live() {
                 deploy_advice::fill_in(&mut description.alarms, described.status());
             }

@@ -1,7 +1,7 @@
 //! Describes a rollout from its replicated state and a checkpoint (pure).
 
 use trimtab_proto::internal::v1::{RolloutCheckpoint, ServiceCheckpoint};
-use trimtab_proto::v1::{self, Alarm, RolloutTarget};
+use trimtab_proto::v1::{self, Alarm, DeployStatus, RolloutTarget};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rollout::{Canary, Rollout, State};
@@ -17,17 +17,27 @@ use crate::convert;
 /// release.
 const RECOMMENDED_INSTANCES: u32 = 3;
 
-/// Describes a rollout, restricted to one service if `only` is set. `latest` is the leader's
-/// checkpoint, if available, and `alarms` are those of the rollout's services.
+/// Describes a rollout. `latest` is the leader's checkpoint, if available, and `alarms` are those
+/// of the rollout's services.
 pub(crate) fn describe(
     registry: &Registry,
     rollout: &Rollout,
     latest: Option<RolloutCheckpoint>,
     alarms: &[Alarm],
-    only: Option<&ServiceName>,
 ) -> v1::Rollout {
     let checkpoint = current_checkpoint(rollout, latest);
+    let status = status::for_rollout(registry, rollout, &checkpoint, alarms);
+    with_status(registry, rollout, &checkpoint, status, None)
+}
 
+/// Describes a rollout whose status is known, restricted to one service if `only` is set.
+pub(super) fn with_status(
+    registry: &Registry,
+    rollout: &Rollout,
+    checkpoint: &RolloutCheckpoint,
+    status: DeployStatus,
+    only: Option<&ServiceName>,
+) -> v1::Rollout {
     let analysis = |service: &ServiceCheckpoint| match rollout.state() {
         State::Completed => service.bake.clone(),
         _ => service.analysis.clone().filter(|analysis| {
@@ -53,9 +63,9 @@ pub(crate) fn describe(
 
     let time = |intervals: u32| interval(plan).saturating_mul(intervals);
     let step_time = |step| convert::duration(time(Step::new(plan, step).intervals));
-    let teardown_in = status::time_until_teardown(rollout, &checkpoint);
+    let teardown_in = status::time_until_teardown(rollout, checkpoint);
 
-    let finding = status::explain(rollout, &checkpoint);
+    let finding = status::explain(rollout, checkpoint);
     v1::Rollout {
         id: rollout.id.0,
         state: convert::rollout_state(rollout.state()).into(),
@@ -80,7 +90,7 @@ pub(crate) fn describe(
         route_revision: rollout.route_revision.0,
         teardown_in: teardown_in.map(convert::duration),
         warnings,
-        status: Some(status::for_rollout(registry, rollout, &checkpoint, alarms)),
+        status: Some(status),
     }
 }
 

@@ -28,6 +28,7 @@ use crate::monitor::Monitor;
 use crate::monitor::alarms::causes::{self, Incidents};
 use crate::monitor::alarms::{self, certificates, other_replicas};
 use crate::monitor::describe::{Facts, ServiceFacts, ServiceState, describe, lists};
+use crate::monitor::describe_deploy::RolloutStatuses;
 use crate::monitor::overview::RegistryStatus;
 use crate::monitor::service_details::ServiceDetails;
 use crate::monitor::stored_state::StoredState;
@@ -227,11 +228,18 @@ impl Monitor {
         let others = others.into_iter().flat_map(|status| &status.services);
         let all_services = others.chain(services.iter());
         let incidents = Incidents::find(all_services, &facts.load.failed_requests, facts.now);
+        for service in services.iter_mut() {
+            incidents.explain(service, &facts.registry, facts.now);
+        }
+
+        // A rollout's status also depends on the alarms of its other services.
+        let cached = self.last_status();
+        let cached = cached.iter().flat_map(|status| &status.services);
+        let mut statuses = RolloutStatuses::new(cached.chain(services.iter()));
         for (service, ServiceFacts { name, details, .. }) in
             services.iter_mut().zip(&facts.services)
         {
-            incidents.explain(service, &facts.registry, facts.now);
-            details.stored.deploy.describe(name, service);
+            details.stored.deploy.describe(name, service, &mut statuses);
         }
     }
 

@@ -209,7 +209,7 @@ impl Monitor {
             let checkpoint = current
                 .as_mut()
                 .and_then(|checkpoints| checkpoints.remove(&rollout.id.0));
-            let mut description = describe(registry, rollout, checkpoint, alarms, None);
+            let mut description = describe(registry, rollout, checkpoint, alarms);
             if current.is_none() && rollout.is_live() {
                 let warning = "the leader is unavailable; showing values from the last checkpoint";
                 description.warnings.push(warning.to_owned());

@@ -152,6 +152,14 @@ impl Operations {
             {
                 target.basis_points = change.after.weights.get(&canary.group);
             }
+
+            // These parts would describe the weights from before the change.
+            if let Some(status) = &mut description.status {
+                status.traffic.clear();
+                status.traffic_summary.clear();
+                status.next_move = None;
+                status.actions.clear();
+            }
         }
         description
     }

@@ -98,10 +98,15 @@ fn render_list(rollouts: &[Rollout]) -> String {
 
     let mut table = Table::new(&[">ID", "RELEASE", "STATE", ">STARTED"]);
     for rollout in rollouts {
+        let status = rollout.status();
+        let state = match status.problem.as_str() {
+            "" => status.progress.clone(),
+            problem => format!("{}. {problem}", status.progress),
+        };
         table.row([
             rollout.id.to_string().into(),
             canaries(rollout).into(),
-            Cell::styled(&rollout.status().progress, style(rollout.status())),
+            Cell::styled(&state, style(status)),
             format_age(rollout.started_at()).into(),
         ]);
     }

@@ -85,13 +85,7 @@ fn verdict_mentions_an_outage_that_affects_both_releases() {
     // The alarm points at the change that came before it.
     releases.expect(0, "canary catalog v2 --share 10%");
     let status = releases.expect(0, "status catalog").stdout;
-    assert_contains_in_order(
-        &status,
-        &[
-            "catalog changed to v1 80%, v2 20%",
-            "It's now at v1 90%, v2 10%",
-        ],
-    );
+    assert_contains_in_order(&status, &["catalog changed to v1 80%, v2 20%"]);
 }
 
 #[test]
@@ -196,7 +190,8 @@ fn advice_to_continue_without_data_works_as_printed() {
     let options = "--threshold latency=1.5x --ignore success-rate:/shop.Cart/Get --allow-bypass";
     for start in [
         "bake catalog v2 --for 2s --report-only",
-        "rollout start catalog v2 --steps 10%,50% --step-time 1s --bake 2s --teardown-after 1h",
+        "rollout start catalog v2 --steps 10%,50% --step-time 1s --bake 2s --teardown-after 1h \
+         --wait",
     ] {
         let releases = Releases::new(CATALOG);
         releases.expect(0, "canary catalog v2");

@@ -120,9 +120,8 @@ impl Inputs<'_> {
     pub(crate) fn diagnosis(&self, reason: &Reason) -> Diagnosis {
         let signals = || self.services.iter().flat_map(|service| &service.signals);
         let mut findings = signals().flat_map(|(_, reason)| reason.findings());
-        let is_canary_worse = matches!(self.rollout.phase, Phase::OnTrial(_))
-            || signals()
-                .any(|(classification, _)| *classification >= Classification::WorseUnderLoad)
+        let is_canary_worse = signals()
+            .any(|(classification, _)| *classification >= Classification::WorseUnderLoad)
             || findings.any(|(_, finding)| {
                 matches!(finding, Finding::Service(Service::OnlyCanaryFails(_)))
             });
@@ -133,7 +132,10 @@ impl Inputs<'_> {
             )
         });
 
-        if is_canary_worse {
+        // A trial follows a verdict against the canary. If the service is degraded during it, the
+        // control may be failing too.
+        let is_on_trial = matches!(self.rollout.phase, Phase::OnTrial(_));
+        if is_canary_worse || (is_on_trial && !is_service_worse) {
             Diagnosis::CanaryWorse
         } else if reason.clauses.contains(&Clause::StepBackDidNotHelp) {
             Diagnosis::StepBackDidNotHelp
@@ -147,13 +149,11 @@ impl Inputs<'_> {
     /// Returns whether `reason` is about a traffic source or baseline that waiting won't provide.
     pub(crate) fn lacks_data(&self, reason: &Reason) -> bool {
         let signals = self.services.iter().flat_map(|service| &service.signals);
-        let mut findings = signals
-            .filter(|(classification, _)| *classification == Classification::TooFewRequests)
-            .flat_map(|(_, reason)| reason.findings());
+        let mut findings = signals.flat_map(|(_, reason)| reason.findings());
         let has_no_source = findings
             .any(|(_, finding)| matches!(finding, Finding::NoData(NoData::NoTrafficSource(_))));
         reason.clauses.contains(&Clause::BaselineRequired)
-            || (reason.cause == Cause::Analysis && has_no_source)
+            || (matches!(reason.cause, Cause::Analysis | Cause::CanarySuspected) && has_no_source)
     }
 
     /// Returns what happens when a wait times out after `intervals`.

@@ -1,26 +1,19 @@
 //! Lists what an operator can do about a deploy, best first.
 
-use std::time::Duration;
-
+use trimtab_proto::internal::v1::Diagnosis;
 use trimtab_proto::v1::{Action, ActionKind, Alarm, AlarmKind, DeployCondition, SuggestedAction};
-use trimtab_registry::command::{
-    AdjustInstance, Adjustment, Change, Command, Rollback, RollbackTarget, Teardown,
-    TeardownTarget, Undo, UpdateRollout,
-};
 use trimtab_registry::deploy::{Analysis, Deploy};
 use trimtab_registry::name::GroupName;
-use trimtab_registry::rollout::{self, Rollout, State};
+use trimtab_registry::rollout::{Rollout, State};
 use trimtab_registry::route::WHOLE;
+use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
-use super::{Release, RollbackAdvice, Situation, join_groups, restart, rollback_advice};
-
-/// Returns whether the registry would accept `action` now, by applying it to a copy.
-///
-/// Returns `false` for the kinds that a deploy's status never suggests, and for plain commands.
-pub(super) fn accepts(registry: &Registry, action: &Action) -> bool {
-    to_command(action).is_some_and(|command| registry.plan(&command).is_ok())
-}
+use super::acceptance::accepts;
+use super::condition::Problem;
+use super::{
+    Release, RollbackAdvice, Situation, control_problem, join_groups, restart, rollback_advice,
+};
 
 /// Returns whether `alarm` means that the release that `successor` replaced may still be needed.
 pub fn blocks_teardown(alarm: &Alarm, successor: &GroupName) -> bool {
@@ -58,10 +51,14 @@ impl Suggestions<'_> {
 }
 
 impl Situation<'_> {
-    pub(super) fn actions(&self, condition: DeployCondition) -> Vec<SuggestedAction> {
-        let release = match self.releases.first() {
-            Some(release) if self.is_current => release,
-            _ => return Vec::new(),
+    pub(super) fn actions(
+        &self,
+        condition: DeployCondition,
+        problem: Option<&Problem<'_>>,
+    ) -> Vec<SuggestedAction> {
+        let affected = problem.and_then(|problem| problem.evidence.release);
+        let Some(release) = affected.or_else(|| self.current_releases().next()) else {
+            return Vec::new();
         };
         let live = self.rollout.filter(|rollout| rollout.is_live());
         let mut suggestions = Suggestions {
@@ -70,20 +67,16 @@ impl Situation<'_> {
         };
 
         if condition == DeployCondition::EveryReleaseFailing {
-            let advice = "Look for a shared dependency that's down, or that the new release is \
-                          overloading";
+            let mut advice = "Look for a shared dependency that's down".to_owned();
+            if self.diagnosis() != Diagnosis::StepBackDidNotHelp {
+                advice += ", or that the new release is overloading";
+            }
             suggestions.push(advice, None);
         }
 
-        // Going back comes first if the new release may be doing harm.
-        let is_failing = matches!(
-            condition,
-            DeployCondition::EveryReleaseFailing
-                | DeployCondition::NewReleaseWorse
-                | DeployCondition::ServiceDegraded
-        );
+        let is_failing = may_be_harmful(condition);
         if is_failing {
-            self.suggest_rollback(&mut suggestions, release, true);
+            self.suggest_rollback(&mut suggestions, release, condition);
         }
         match live {
             Some(rollout) => self.suggest_remedies(&mut suggestions, release, rollout, condition),
@@ -91,8 +84,7 @@ impl Situation<'_> {
             None => self.suggest_finishing(&mut suggestions),
         }
         if !is_failing {
-            let is_held = condition == DeployCondition::Held;
-            self.suggest_rollback(&mut suggestions, release, is_held);
+            self.suggest_rollback(&mut suggestions, release, condition);
         }
 
         if let Some(rollout) = live {
@@ -116,13 +108,13 @@ impl Situation<'_> {
         suggestions.list
     }
 
-    /// Suggests a rollback, after a warning if it could do harm. An unsafe one is only recommended
-    /// at all if it `may_be_needed`.
+    /// Suggests a rollback, after a warning if it could do harm. A worse release is only worth
+    /// going back to if the deploy is held or may be harmful.
     fn suggest_rollback(
         &self,
         suggestions: &mut Suggestions<'_>,
         release: &Release<'_>,
-        may_be_needed: bool,
+        condition: DeployCondition,
     ) {
         let is_live = self.rollout.is_some_and(Rollout::is_live);
         let Release { service, group, .. } = release;
@@ -130,7 +122,8 @@ impl Situation<'_> {
             return;
         }
 
-        let old = self.old_names();
+        let may_be_needed = may_be_harmful(condition) || condition == DeployCondition::Held;
+        let old = self.qualified(release, join_groups(&release.old));
         match rollback_advice(
             self.registry,
             service,
@@ -139,7 +132,20 @@ impl Situation<'_> {
             self.alarms,
         ) {
             RollbackAdvice::Safe(action) => {
-                suggestions.push(format!("To roll back to {old}"), Some(action))
+                let old = match action.kind() {
+                    ActionKind::Abort => self.old_names(),
+                    _ => old,
+                };
+                let advice = match condition {
+                    DeployCondition::EveryReleaseFailing | DeployCondition::ServiceDegraded => {
+                        format!(
+                            "If {} is the cause, roll back to {old}",
+                            self.qualified(release, group)
+                        )
+                    }
+                    _ => format!("To roll back to {old}"),
+                };
+                suggestions.push(advice, Some(action));
             }
             RollbackAdvice::Doubtful(advice, action) if may_be_needed => {
                 suggestions.push(advice, Some(action))
@@ -150,12 +156,18 @@ impl Situation<'_> {
             }
             RollbackAdvice::Unsafe(warning, action) => {
                 suggestions.push(warning, None);
-                let advice = if may_be_needed {
+                let is_old_worse = condition == DeployCondition::OldReleaseWorse
+                    || control_problem(self.registry, service, group, Some(self.checkpoint))
+                        .is_some();
+                let advice = if may_be_needed || !is_old_worse {
                     "To roll back anyway"
                 } else {
                     ""
                 };
                 suggestions.push(advice, Some(action));
+                if may_be_needed && !is_live {
+                    suggestions.push("If neither release will do, roll out a fixed one", None);
+                }
             }
             // While the old release has weight, a live rollout's remedies already say this.
             RollbackAdvice::Unavailable
@@ -181,9 +193,15 @@ impl Situation<'_> {
         condition: DeployCondition,
     ) {
         let Release { service, group, .. } = release;
-        if condition == DeployCondition::OldReleaseWorse && self.is_serving_control_worse() {
-            let advice = format!("To send all traffic to {group} now");
-            suggestions.offer(advice, release.action(ActionKind::PromoteAll));
+
+        // With several services, this would also skip the analysis of unrelated releases.
+        let promote = release.action(ActionKind::PromoteAll);
+        let can_ship = self.releases.len() == 1
+            && !may_be_harmful(condition)
+            && accepts(self.registry, &promote);
+        if can_ship && self.worse_serving_control().is_some() {
+            let advice = format!("If {group} is healthy, send it all traffic now");
+            suggestions.offer(advice, promote.clone());
         }
 
         let mut releases = self.releases.iter();
@@ -195,8 +213,7 @@ impl Situation<'_> {
                 "Start instances of {}",
                 self.qualified(stranded, join_groups(&stranded.old))
             );
-            let promote = release.action(ActionKind::PromoteAll);
-            if accepts(self.registry, &promote) {
+            if can_ship {
                 let advice = format!(
                     "{start}. If {group} is the fix, skip analysis and send it all traffic"
                 );
@@ -237,7 +254,7 @@ impl Situation<'_> {
 
     /// Suggests what is left to do once no rollout is live: a bake or a teardown.
     fn suggest_finishing(&self, suggestions: &mut Suggestions<'_>) {
-        for release in &self.releases {
+        for release in self.current_releases() {
             let Release { service, group, .. } = release;
             let is_running = |name| {
                 service
@@ -252,14 +269,31 @@ impl Situation<'_> {
                 .group(group)
                 .is_some_and(|group| group.rolled_back_by.is_some());
             if is_rolled_back && is_running(group) {
-                let advice = format!("To stop {}", self.qualified(release, group));
-                suggestions.offer(advice, teardown(group));
+                let name = self.qualified(release, group);
+                if release
+                    .old
+                    .iter()
+                    .any(|old| self.is_teardown_blocked(service, old))
+                {
+                    let advice = format!(
+                        "{} is still failing, so keep {name} running for now",
+                        service.name()
+                    );
+                    suggestions.push(advice, None);
+                } else {
+                    suggestions.offer(format!("To stop {name}"), teardown(group));
+                }
             } else if release.needs_verdict() {
                 if let Some(bake) = restart::bake(self.registry, release) {
                     suggestions.push("To analyze it", Some(bake));
                 }
             } else if self.is_old_release_spare(release) {
-                for old in release.old.iter().filter(|old| is_running(old)) {
+                // A later build may have reused the name.
+                let targets = release
+                    .old
+                    .iter()
+                    .filter(|old| service.is_rollback_target(old));
+                for old in targets.filter(|old| is_running(old)) {
                     let advice = format!(
                         "Once you won't need to roll back, stop {}",
                         self.qualified(release, old)
@@ -272,14 +306,28 @@ impl Situation<'_> {
 
     /// Returns whether an operator can tear down what `release` replaced.
     fn is_old_release_spare(&self, release: &Release<'_>) -> bool {
-        let has_alarm = self.alarms.iter().any(|alarm| {
-            alarm.service == release.service.name().as_str()
-                && blocks_teardown(alarm, release.group)
-        });
+        let has_alarm = self.is_teardown_blocked(release.service, release.group);
         let is_scheduled = self.rollout.is_some_and(|rollout| rollout.awaits_teardown);
         let awaits_verdict = release.service.deploy().is_some_and(Deploy::awaits_verdict);
         release.weight() == WHOLE && !has_alarm && !is_scheduled && !awaits_verdict
     }
+
+    fn is_teardown_blocked(&self, service: &Service, successor: &GroupName) -> bool {
+        let mut alarms = self.alarms.iter();
+        alarms.any(|alarm| {
+            alarm.service == service.name().as_str() && blocks_teardown(alarm, successor)
+        })
+    }
+}
+
+/// Returns whether the new release may be doing harm, in which case going back comes first.
+fn may_be_harmful(condition: DeployCondition) -> bool {
+    matches!(
+        condition,
+        DeployCondition::EveryReleaseFailing
+            | DeployCondition::NewReleaseWorse
+            | DeployCondition::ServiceDegraded
+    )
 }
 
 impl Release<'_> {
@@ -295,55 +343,4 @@ impl Release<'_> {
         });
         is_unproven && self.service.rollback_weights().is_some()
     }
-}
-
-/// Returns the command that the CLI and console send for `action`.
-fn to_command(action: &Action) -> Option<Command> {
-    let service = action.service.parse().ok()?;
-    let target = &action.target;
-    let change = Change::default();
-
-    let update = match action.kind() {
-        ActionKind::Pause => rollout::Action::Pause,
-        ActionKind::Resume => rollout::Action::Resume,
-        ActionKind::Promote => rollout::Action::Promote,
-        ActionKind::PromoteAll => rollout::Action::PromoteAll,
-        ActionKind::Abort => rollout::Action::Abort,
-        ActionKind::Rollback => {
-            let targets = vec![RollbackTarget {
-                service,
-                undo: Undo::Group(Some(target.parse().ok()?)),
-                expected: None,
-            }];
-            return Some(Command::Rollback(Rollback { targets, change }));
-        }
-        ActionKind::Teardown => {
-            return Some(Command::Teardown(Teardown {
-                service,
-                target: TeardownTarget::Group(target.parse().ok()?),
-                end_streams_after: Duration::ZERO,
-                expected: None,
-                change,
-            }));
-        }
-        ActionKind::Drain => {
-            return Some(Command::AdjustInstance(AdjustInstance {
-                service,
-                instance: target.parse().ok()?,
-                adjustment: Adjustment::Drain(None),
-                expected: None,
-                change,
-            }));
-        }
-        _ => return None,
-    };
-
-    Some(Command::UpdateRollout(UpdateRollout {
-        service,
-        action: update,
-        expected_id: None,
-        group: Some(target.parse().ok()?),
-        checked_step: None,
-        change,
-    }))
 }

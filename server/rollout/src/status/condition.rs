@@ -14,20 +14,25 @@ use crate::signals::{ERROR_RATE, LATENCY, SUCCESS_RATE};
 pub(super) struct Problem<'a> {
     pub(super) condition: DeployCondition,
     pub(super) summary: String,
-    /// The evidence, if it comes from an alarm rather than canary analysis.
-    pub(super) alarm: Option<&'a Alarm>,
+    pub(super) evidence: Evidence<'a>,
 }
 
-/// An alarm, and the release in its service.
-type ReleaseAlarm<'a> = (&'a Release<'a>, &'a Alarm);
+/// Where a problem was seen.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Evidence<'a> {
+    /// The release in the affected service, if that's known.
+    pub(super) release: Option<&'a Release<'a>>,
+    /// `None` if canary analysis found the problem.
+    pub(super) alarm: Option<&'a Alarm>,
+}
 
 impl Situation<'_> {
     /// Returns the deploy's most important problem, if it has one.
     pub(super) fn problem(&self) -> Option<Problem<'_>> {
-        let (condition, source) = self.find_problem()?;
-        let release = match (source, &self.releases[..]) {
-            (Some((release, _)), _) | (None, [release]) => Some(release),
-            (None, _) => None,
+        let (condition, evidence) = self.find_problem()?;
+        let release = match &self.releases[..] {
+            [release] => Some(release),
+            _ => evidence.release,
         };
 
         let (service, new, old) = match release {
@@ -47,9 +52,6 @@ impl Situation<'_> {
                 format!("Every release of {service} is failing")
             }
             DeployCondition::NewReleaseWorse => format!("{new} is doing worse than {old}"),
-            DeployCondition::OldReleaseWorse if release.is_none() => {
-                "An old release is doing worse than its new one".into()
-            }
             DeployCondition::OldReleaseWorse => format!("{old} is doing worse than {new}"),
             _ => format!("{service} is degraded"),
         };
@@ -60,59 +62,69 @@ impl Situation<'_> {
         Some(Problem {
             condition,
             summary,
-            alarm: source.map(|(_, alarm)| alarm),
+            evidence,
         })
     }
 
     /// Canary analysis says which release is at fault if it can. It misses an outage that is part
     /// of the baseline and is slower than alarms at high traffic, so those fill the gaps.
-    fn find_problem(&self) -> Option<(DeployCondition, Option<ReleaseAlarm<'_>>)> {
-        if let Some(source) = self.find_alarm(|_, alarm| alarm.affects_every_release) {
-            return Some((DeployCondition::EveryReleaseFailing, Some(source)));
+    fn find_problem(&self) -> Option<(DeployCondition, Evidence<'_>)> {
+        if let Some(evidence) = self.find_alarm(|_, alarm| alarm.affects_every_release) {
+            return Some((DeployCondition::EveryReleaseFailing, evidence));
         }
 
-        let from_analysis = match (self.diagnosis(), self.is_serving_control_worse()) {
-            (Diagnosis::CanaryWorse, false) => Some(DeployCondition::NewReleaseWorse),
-            (Diagnosis::CanaryWorse, true) | (Diagnosis::StepBackDidNotHelp, false) => {
-                Some(DeployCondition::ServiceDegraded)
-            }
-            (_, true) => Some(DeployCondition::OldReleaseWorse),
-            (Diagnosis::ServiceWorse | Diagnosis::Unspecified, false) => None,
-        };
-        if let Some(condition) = from_analysis {
-            return Some((condition, None));
+        let diagnosis = self.diagnosis();
+        let worse_control = self.worse_serving_control().map(|release| Evidence {
+            release: Some(release),
+            alarm: None,
+        });
+        if diagnosis == Diagnosis::StepBackDidNotHelp && worse_control.is_none() {
+            // At the first step, the canary often has too few requests for an alarm to include it.
+            let errors = self.find_alarm(|_, alarm| alarm.kind() == AlarmKind::HighErrorRate);
+            return Some(match errors {
+                Some(evidence) => (DeployCondition::EveryReleaseFailing, evidence),
+                None => (DeployCondition::ServiceDegraded, Evidence::default()),
+            });
         }
 
-        let blames_old = |release: &Release<'_>, alarm: &Alarm| {
-            let mut old = release.old.iter();
-            compares_releases(release, alarm) && old.any(|old| old.as_str() == alarm.group)
+        let against_new = match diagnosis {
+            Diagnosis::CanaryWorse => Some(Evidence::default()),
+            _ => self.find_alarm(|release, alarm| {
+                compares_releases(release, alarm) && release.group.as_str() == alarm.group
+            }),
         };
-        let blames_new = |release: &Release<'_>, alarm: &Alarm| {
-            compares_releases(release, alarm) && release.group.as_str() == alarm.group
-        };
-        if let Some(source) = self.find_alarm(blames_new) {
-            return Some((DeployCondition::NewReleaseWorse, Some(source)));
-        }
-        if let Some(source) = self.find_alarm(blames_old) {
-            return Some((DeployCondition::OldReleaseWorse, Some(source)));
+        let against_old = worse_control.or_else(|| {
+            self.find_alarm(|release, alarm| {
+                let mut old = release.old.iter();
+                compares_releases(release, alarm) && old.any(|old| old.as_str() == alarm.group)
+            })
+        });
+        match (against_new, against_old) {
+            (Some(new), None) => return Some((DeployCondition::NewReleaseWorse, new)),
+            (None, Some(old)) => return Some((DeployCondition::OldReleaseWorse, old)),
+            (Some(new), Some(_)) => return Some((DeployCondition::ServiceDegraded, new)),
+            (None, None) => {}
         }
 
-        if self.diagnosis() == Diagnosis::ServiceWorse {
-            return Some((DeployCondition::ServiceDegraded, None));
-        }
-        let source = self.find_alarm(|release, alarm| {
+        let from_alarm = self.find_alarm(|release, alarm| {
             alarm.kind() == AlarmKind::ServiceDown || super::blocks_teardown(alarm, release.group)
-        })?;
-        Some((DeployCondition::ServiceDegraded, Some(source)))
+        });
+        let from_analysis = (diagnosis == Diagnosis::ServiceWorse).then(Evidence::default);
+        Some((
+            DeployCondition::ServiceDegraded,
+            from_alarm.or(from_analysis)?,
+        ))
     }
 
     /// Returns the first matching alarm that the deploy could be responsible for.
-    fn find_alarm(
-        &self,
-        matches: impl Fn(&Release<'_>, &Alarm) -> bool,
-    ) -> Option<ReleaseAlarm<'_>> {
-        let serving = |release: &&Release<'_>| self.is_current && release.weight() > 0;
-        self.releases.iter().filter(serving).find_map(|release| {
+    fn find_alarm(&self, matches: impl Fn(&Release<'_>, &Alarm) -> bool) -> Option<Evidence<'_>> {
+        // A deploy is over once there is nothing to go back to, however recent it is.
+        let is_live = self.rollout.is_some_and(Rollout::is_live);
+        let mut suspects = self.current_releases().filter(|release| {
+            release.weight() > 0 && (is_live || release.service.rollback_weights().is_some())
+        });
+
+        suspects.find_map(|release| {
             let alarm = self.alarms.iter().find(|alarm| {
                 alarm.service == release.service.name().as_str()
                     && !self
@@ -120,7 +132,10 @@ impl Situation<'_> {
                         .is_some_and(|rollout| is_tolerated(alarm, rollout))
                     && matches(release, alarm)
             })?;
-            Some((release, alarm))
+            Some(Evidence {
+                release: Some(release),
+                alarm: Some(alarm),
+            })
         })
     }
 
@@ -131,13 +146,20 @@ impl Situation<'_> {
         }
     }
 
-    /// Returns whether canary analysis finds a control worse while it has traffic.
-    pub(super) fn is_serving_control_worse(&self) -> bool {
-        let services = self.checkpoint.services.iter();
-        let mut analyses = services.flat_map(|service| &service.analysis);
-        self.analyzed_rollout()
-            .is_some_and(|rollout| !rollout.has_all_traffic())
-            && analyses.any(|analysis| !analysis.control_problem.is_empty())
+    /// Returns a release whose control has traffic, and is worse according to canary analysis.
+    pub(super) fn worse_serving_control(&self) -> Option<&Release<'_>> {
+        let rollout = self.analyzed_rollout()?;
+        if rollout.has_all_traffic() {
+            return None;
+        }
+
+        let mut services = rollout.canaries.iter().zip(&self.checkpoint.services);
+        let (canary, _) = services.find(|(_, service)| {
+            let analysis = service.analysis.as_ref();
+            analysis.is_some_and(|analysis| !analysis.control_problem.is_empty())
+        })?;
+        let mut releases = self.releases.iter();
+        releases.find(|release| *release.service.name() == canary.service)
     }
 
     /// Returns the condition of a deploy that has no [`Problem`].

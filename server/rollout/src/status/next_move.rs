@@ -13,6 +13,7 @@ use trimtab_registry::rollout::{Phase, Rollout};
 use trimtab_registry::route::WHOLE;
 
 use super::Situation;
+use super::condition::Problem;
 use crate::checkpoint::monitors_service;
 use crate::step::{self, INTERVALS_PER_MINUTE, Step, format_seconds};
 
@@ -47,8 +48,8 @@ impl Expected {
         let due_in = intervals.map(|count| step::interval(&rollout.plan).saturating_mul(count));
         let when = match due_in {
             Some(Duration::ZERO) => " shortly".to_owned(),
-            // A worse problem causes a step back sooner.
-            Some(delay) if matches!(self, Self::StepBack(_)) => {
+            // These come sooner if the problem gets worse, or is confirmed.
+            Some(delay) if matches!(self, Self::StepBack(_) | Self::Hold(_)) => {
                 format!(" within about {}", format_seconds(delay))
             }
             Some(delay) => format!(" in about {}", format_seconds(delay)),
@@ -134,11 +135,10 @@ impl Expected {
 }
 
 impl Situation<'_> {
-    pub(super) fn next_move(&self) -> Option<NextMove> {
+    pub(super) fn next_move(&self, problem: Option<&Problem<'_>>) -> Option<NextMove> {
         let Some(rollout) = self.rollout else {
-            return self.unattended();
+            return self.unattended(problem.is_some());
         };
-        let progress = self.checkpoint.progress();
 
         if rollout.is_paused() {
             return Some(self.paused(rollout));
@@ -146,37 +146,47 @@ impl Situation<'_> {
         if let Some(delay) = time_until_teardown(rollout, self.checkpoint)
             && self.diagnosis() == Diagnosis::Unspecified
         {
-            return Some(self.teardown(rollout, delay));
+            return Some(self.teardown(rollout, delay, problem.is_some()));
         }
 
         let is_unmonitored =
             rollout.phase == Phase::Monitoring && !monitors_service(self.checkpoint);
         if !rollout.is_under_analysis() || is_unmonitored {
-            return self.unattended();
+            return self.unattended(problem.is_some());
         }
-        Some(
-            progress
-                .next_move
-                .clone()
-                .unwrap_or_else(|| before_analysis(rollout)),
-        )
+
+        let Some(next_move) = &self.checkpoint.progress().next_move else {
+            return Some(before_analysis(rollout));
+        };
+        // An alarm can find the old release worse first. The analysis is then likely to follow.
+        let is_old_release_worse =
+            problem.is_some_and(|problem| problem.condition == DeployCondition::OldReleaseWorse);
+        match next_move.kind() {
+            MoveKind::StepBack | MoveKind::RollBack if is_old_release_worse => Some(undecided()),
+            _ => Some(next_move.clone()),
+        }
     }
 
     fn paused(&self, rollout: &Rollout) -> NextMove {
         let mut description = format!("The {} won't advance until it's resumed", rollout.noun());
-        if !rollout.plan.report_only && !self.is_serving_control_worse() {
+        let can_roll_back = !rollout.plan.report_only
+            && self.worse_serving_control().is_none()
+            && self.registry.check_roll_back(rollout).is_ok();
+        if can_roll_back {
             description += ", but can still roll back";
         }
         no_move(description)
     }
 
-    fn teardown(&self, rollout: &Rollout, delay: Duration) -> NextMove {
+    fn teardown(&self, rollout: &Rollout, delay: Duration, has_problem: bool) -> NextMove {
         let when = match delay {
             Duration::ZERO => "as soon as possible".to_owned(),
             _ => format!("in {}", format_seconds(delay)),
         };
         let mut description = format!("{} will be torn down {when}", self.old_names());
-        if rollout.phase == Phase::Monitoring && monitors_service(self.checkpoint) {
+        if has_problem {
+            description += ", but not until the alarms clear";
+        } else if rollout.phase == Phase::Monitoring && monitors_service(self.checkpoint) {
             description += ", unless the service degrades and the rollout steps back";
         }
 
@@ -188,13 +198,12 @@ impl Situation<'_> {
     }
 
     /// Says so if a release that nothing is watching is unfinished or has a problem.
-    fn unattended(&self) -> Option<NextMove> {
-        let is_unfinished = self.releases.iter().any(|release| {
+    fn unattended(&self, has_problem: bool) -> Option<NextMove> {
+        let is_unfinished = self.current_releases().any(|release| {
             let is_partial = (1..WHOLE).contains(&release.weight());
             !release.old.is_empty() && (is_partial || release.needs_verdict())
         });
-        let has_problem = self.problem().is_some();
-        if !self.is_current || !(is_unfinished || has_problem) {
+        if !is_unfinished && !has_problem {
             return None;
         }
 
@@ -212,6 +221,8 @@ impl Situation<'_> {
 fn before_analysis(rollout: &Rollout) -> NextMove {
     match (rollout.phase, rollout.step()) {
         _ if rollout.is_held() => Expected::Nothing.render(rollout),
+        // The bake may resume where it left off, which only the analysis knows.
+        (Phase::Baking, _) if rollout.steps_back > 0 => no_move(String::new()),
         (Phase::Climbing(_) | Phase::Baking, Some(step)) => {
             Expected::Advance(Step::new(&rollout.plan, step).intervals).render(rollout)
         }
@@ -222,8 +233,12 @@ fn before_analysis(rollout: &Rollout) -> NextMove {
             no_move("The rollout will step back if the service degrades".into())
         }
         (Phase::Starting, _) => no_move(String::new()),
-        _ => no_move("The next move depends on how both releases do at this share".into()),
+        _ => undecided(),
     }
+}
+
+fn undecided() -> NextMove {
+    no_move("The next move depends on how both releases do at this share".into())
 }
 
 fn no_move(description: String) -> NextMove {

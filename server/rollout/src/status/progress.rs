@@ -12,7 +12,8 @@ use crate::step::format_seconds;
 impl Situation<'_> {
     pub(super) fn progress(&self, next_move: Option<&NextMove>) -> String {
         if let Some(rollout) = self.rollout {
-            return describe_rollout(rollout, next_move);
+            let is_waiting = self.checkpoint.progress().waits_for.is_some();
+            return describe_rollout(rollout, next_move, is_waiting);
         }
 
         let share = percent(self.releases.first().map_or(0, |release| release.weight()));
@@ -25,7 +26,7 @@ impl Situation<'_> {
     }
 }
 
-fn describe_rollout(rollout: &Rollout, next_move: Option<&NextMove>) -> String {
+fn describe_rollout(rollout: &Rollout, next_move: Option<&NextMove>, is_waiting: bool) -> String {
     let share_at = |step| percent(rollout.plan.share(step));
     let share = percent(rollout.share());
     let at = match rollout.step() {
@@ -50,7 +51,8 @@ fn describe_rollout(rollout: &Rollout, next_move: Option<&NextMove>) -> String {
         (Phase::Baking, None) => match time_left {
             Some(Duration::ZERO) => format!("baking {at}"),
             Some(left) => format!("baking {at}, {} left", format_seconds(left)),
-            None => format!("baking {at}, can't pass yet"),
+            None if is_waiting => format!("baking {at}, can't pass yet"),
+            None => format!("baking {at}"),
         },
         (Phase::SteppedBack(detour) | Phase::OnTrial(detour), None) => {
             format!("stepped back from {}% to {share}%", share_at(detour.origin))

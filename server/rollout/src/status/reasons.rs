@@ -10,6 +10,7 @@ use trimtab_registry::rollout::{Cause, Finding, Phase, Rollout, State};
 use super::condition::Problem;
 use super::{Situation, join_groups};
 use crate::checkpoint::{finding_from_wire, monitors_service};
+use crate::messages::LISTED_MAX;
 use crate::messages::reasons::with_prefix;
 
 /// Returns why a rollout is in its current state, or what it's waiting for.
@@ -55,7 +56,7 @@ impl Situation<'_> {
         problem: Option<&Problem<'_>>,
         steps_back: &[StepBack],
     ) -> Vec<String> {
-        let alarm = problem.and_then(|problem| problem.alarm);
+        let alarm = problem.and_then(|problem| problem.evidence.alarm);
         let mut reasons = Vec::new();
         if let Some(alarm) = alarm {
             // The analysis has figures for another window, which would seem to contradict these.
@@ -66,7 +67,9 @@ impl Situation<'_> {
                     RolloutCause::Analysis | RolloutCause::ServiceWorse
                 )
             });
-            if !has_figures {
+            // During a trial, its figures are the ones that led to the trial.
+            let phase = self.rollout.map(|rollout| rollout.phase);
+            if !has_figures || matches!(phase, Some(Phase::OnTrial(_))) {
                 reasons.push(alarm.message.clone());
             }
             if !alarm.likely_cause.is_empty() {
@@ -117,11 +120,18 @@ impl Situation<'_> {
         steps
     }
 
-    /// Totals the errors in each service. A finding only covers the window that decided a move.
+    /// Totals the errors in a few services. A finding only covers the window that decided a move.
     fn describe_harm(&self, rollout: &Rollout) -> Vec<String> {
         let out_of = |count: RequestCount| {
             let requests = pluralize(format_count(count.requests), "request");
             format!("{} of {requests}", format_count(count.errors))
+        };
+        // An operator's command doesn't store the counts since the last checkpoint.
+        let is_partial = !rollout.is_under_analysis() && rollout.finding.cause == Cause::Operator;
+        let failed = if is_partial {
+            "failed at least"
+        } else {
+            "failed"
         };
 
         let mut sentences = Vec::new();
@@ -137,16 +147,17 @@ impl Situation<'_> {
                 _ => format!("{} {}", canary.service, canary.group),
             };
             let noun = rollout.noun();
-            let mut sentence = format!("over the whole {noun}, {name} failed {}", out_of(new));
+            let mut sentence = format!("over the whole {noun}, {name} {failed} {}", out_of(new));
             if old.errors > 0 {
                 sentence += &format!(
-                    ", and {} failed {}",
+                    ", and {} {failed} {}",
                     join_groups(&canary.controls),
                     out_of(old)
                 );
             }
             sentences.push(sentence);
         }
+        sentences.truncate(LISTED_MAX);
         sentences
     }
 

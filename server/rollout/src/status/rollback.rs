@@ -7,7 +7,7 @@ use trimtab_registry::rollout::{Rollout, State};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
-use super::actions::accepts;
+use super::acceptance::accepts;
 use crate::checkpoint::stored_checkpoint;
 
 /// What to tell an operator who may want to roll a release back.
@@ -38,15 +38,20 @@ pub fn rollback_advice(
 ) -> RollbackAdvice {
     let rollout = rollout_of(registry, service, group);
     // After a multi-service rollout ships, `rollback` would only affect the service that it names.
-    let canaries = match rollout {
-        Some(rollout) if rollout.canaries.len() > 1 => &rollout.canaries[..],
-        _ => &[],
+    let abort = Action::new(ActionKind::Abort, service.name().as_str(), group.as_str());
+    let (action, canaries) = match rollout {
+        Some(rollout) if rollout.canaries.len() > 1 && accepts(registry, &abort) => {
+            (abort, &rollout.canaries[..])
+        }
+        _ => {
+            let rollback = Action::new(
+                ActionKind::Rollback,
+                service.name().as_str(),
+                group.as_str(),
+            );
+            (rollback, &[][..])
+        }
     };
-    let kind = match canaries {
-        [] => ActionKind::Rollback,
-        _ => ActionKind::Abort,
-    };
-    let action = Action::new(kind, service.name().as_str(), group.as_str());
     let is_rolled_back = service
         .group(group)
         .is_none_or(|group| group.rolled_back_by.is_some());
@@ -77,7 +82,8 @@ pub fn rollback_advice(
         );
         // A fleet without spare machines can only go back gradually, which a rollout doesn't allow.
         if rollout.is_some_and(Rollout::is_bake) {
-            warning += ". Without spare machines, use `trimtab shift` to go back in steps";
+            warning += ". Without spare machines, end the bake and go back in steps with \
+                        `trimtab shift`";
         }
         return RollbackAdvice::Unsafe(warning, action);
     }

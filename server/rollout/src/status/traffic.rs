@@ -7,6 +7,7 @@ use trimtab_registry::rollout::State;
 use trimtab_registry::route::WHOLE;
 
 use super::{Release, Situation};
+use crate::messages::LISTED_MAX;
 
 impl Situation<'_> {
     pub(super) fn traffic(&self) -> Vec<GroupShare> {
@@ -29,17 +30,18 @@ impl Situation<'_> {
         });
         let is_on_old_releases = |release: &Release<'_>| {
             let weights = release.weights();
-            weights.iter().map(|(group, _)| *group).eq(&release.old)
+            release.is_current && weights.iter().map(|(group, _)| *group).eq(&release.old)
         };
-        if is_rolled_back && self.is_current && self.releases.iter().all(is_on_old_releases) {
+        if is_rolled_back && self.releases.iter().all(is_on_old_releases) {
             return format!("All traffic went back to {}", self.old_names());
         }
 
-        let summaries = self
-            .releases
-            .iter()
-            .map(|release| self.describe_split(release));
-        summaries.collect::<Vec<_>>().join("; ")
+        let listed = self.releases.iter().take(LISTED_MAX);
+        let mut summaries: Vec<_> = listed.map(|release| self.describe_split(release)).collect();
+        if self.releases.len() > LISTED_MAX {
+            summaries.push(format!("and {} more", self.releases.len() - LISTED_MAX));
+        }
+        summaries.join("; ")
     }
 
     fn describe_split(&self, release: &Release<'_>) -> String {

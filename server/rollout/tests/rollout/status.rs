@@ -210,7 +210,12 @@ fn shared_outage_says_that_stepping_back_has_not_helped() {
         "s is degraded, and stepping back hasn't helped"
     );
 
+    // At 1%, an alarm only sometimes has enough requests to say that v2 is failing too.
     let status = world.status_with(&[error_alarm(true)]);
+    assert_eq!(
+        world.status_with(&[error_alarm(false)]).problem,
+        status.problem
+    );
     assert_eq!(
         status.problem,
         "Every release of s is failing, and stepping back hasn't helped"
@@ -345,5 +350,60 @@ fn replaced_rollout_gives_no_advice() {
     assert!(
         status.actions.is_empty() && status.problem.is_empty(),
         "{status:?}"
+    );
+}
+
+#[test]
+fn rollout_without_traffic_is_offered_a_restart_without_data() {
+    let mut world = World {
+        requests_per_second: 0.0,
+        ..World::new(Plan::default())
+    };
+    world.run_to_verdict();
+    world.assert_status_contains("--restart --if-no-data continue");
+}
+
+#[test]
+fn service_can_be_rolled_back_after_another_has_moved_on() {
+    let mut world = World::with_services(&["s", "t"], Plan::default());
+    world.run_to("completed at 10000");
+    world.log.shift("t", crate::registry::switch_to("v1"));
+
+    let status = world.status_with(&[error_alarm(false)]);
+    assert_eq!(status.problem, "s is degraded");
+    assert!(
+        advice(&status)[0].starts_with("If s v2 is the cause, roll back to s v1"),
+        "{status:?}"
+    );
+}
+
+#[test]
+fn release_with_an_alarm_is_not_promoted_over_a_worse_one() {
+    let mut world = World::small(3, HEALTHY);
+    world.run_to("progressing at 2500");
+    world.control = failing(0.3);
+    world.run(30);
+
+    let alarm = Alarm {
+        kind: AlarmKind::ReleaseHighLatency.into(),
+        group: "v2".to_owned(),
+        ..error_alarm(false)
+    };
+    let status = world.status_with(&[alarm]);
+    assert_eq!(status.condition(), DeployCondition::ServiceDegraded);
+    assert!(!advice(&status).concat().contains("--all"), "{status:?}");
+}
+
+#[test]
+fn rolled_back_release_is_kept_while_the_service_fails() {
+    let mut world = World::small(3, HEALTHY);
+    world.run_to("progressing at 2500");
+    world.log.update_rollout(Action::Abort);
+    world.assert_status_contains("trimtab teardown s v2");
+
+    let status = world.status_with(&[error_alarm(false)]);
+    assert_eq!(
+        advice(&status),
+        ["s is still failing, so keep v2 running for now"]
     );
 }

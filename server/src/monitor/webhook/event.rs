@@ -5,7 +5,8 @@ use trimtab_proto::checksum;
 use trimtab_proto::v1::Alarm;
 use trimtab_registry::command::ConfirmNotification;
 use trimtab_registry::rejection::percent;
-use trimtab_registry::rollout::{Notification, NotificationKind, Rollout};
+use trimtab_registry::rollout::{Notification, NotificationKind, Rollout, State};
+use trimtab_registry::route::WHOLE;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
 
@@ -34,7 +35,7 @@ impl Event {
         notification: &Notification,
         alarms: &[Alarm],
     ) -> Event {
-        let (kind, phrase) = event_kind_and_phrase(notification);
+        let (kind, phrase) = event_kind_and_phrase(notification, rollout);
         let canaries: Vec<String> = rollout
             .canaries
             .iter()
@@ -43,7 +44,7 @@ impl Event {
         let event = format!("The {} of {} {phrase}", rollout.noun(), canaries.join(", "));
 
         // If the rollout has moved on, its status would describe a later event.
-        let description = describe(registry, rollout, None, alarms, None);
+        let description = describe(registry, rollout, None, alarms);
         let is_latest = rollout.notifications.last() == Some(notification)
             && rollout.changed_at <= notification.at;
         let text = match notification.message.as_str() {
@@ -72,12 +73,17 @@ impl Event {
 }
 
 /// Returns the event type for a rollout notification and the verb phrase for its text.
-fn event_kind_and_phrase(notification: &Notification) -> (&'static str, String) {
+fn event_kind_and_phrase(notification: &Notification, rollout: &Rollout) -> (&'static str, String) {
     let share = percent(notification.share);
+    let has_shipped = rollout.state() == State::Completed && notification.share == WHOLE;
     match notification.kind {
         NotificationKind::Started => ("rollout.started", "has started".to_owned()),
         NotificationKind::SteppedBack => {
             ("rollout.stepped_back", format!("stepped back to {share}%"))
+        }
+        // Only a live rollout can be held, but one that has shipped needs the same attention.
+        NotificationKind::Held if has_shipped => {
+            ("rollout.held", format!("can't step back from {share}%"))
         }
         NotificationKind::Held => ("rollout.held", format!("is held at {share}%")),
         NotificationKind::Paused => ("rollout.paused", format!("is paused at {share}%")),
