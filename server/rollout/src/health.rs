@@ -12,6 +12,7 @@
 
 mod baseline;
 mod canary;
+mod comparison;
 mod condition;
 mod control;
 mod faults;
@@ -272,17 +273,5 @@ impl Health {
         let is_small = step.share < SAFE_SHARE_MAX || !self.has_baseline();
         let is_early = step.index == 0 || (step.stage == Stage::BeforeBake && is_small);
         is_early && context.rollout.phase.detour().is_none()
-    }
-
-    /// Returns whether one non-success rate significantly exceeds `threshold`, relative to another.
-    fn is_higher(&self, faults: Tally, other: Tally, threshold: Threshold, alpha: f64) -> bool {
-        let rates = self.abnormal_rate(faults).zip(self.abnormal_rate(other));
-        rates.is_some_and(|(rate, other)| rate > threshold.above(other))
-            && faults.p_value_above(other) < alpha
-    }
-
-    /// Returns the non-success rate minus the service's normal redirects and client errors.
-    fn abnormal_rate(&self, faults: Tally) -> Option<f64> {
-        Some((faults.mean()? - self.state.baseline.client_fault_rate()).max(0.0))
     }
 }

@@ -6,6 +6,7 @@
 use trimtab_load::rate::FAILURES_MIN;
 use trimtab_load::threshold::Threshold;
 
+use super::comparison::Significance;
 use super::faults::{Evidence, Faults};
 use super::{Health, OUTAGE_MARGIN};
 use crate::assessment::Context;
@@ -17,9 +18,6 @@ use crate::step::SETTLING;
 /// Threshold for the canary's non-success rate, relative to the control's. A smaller difference can
 /// wait for the count signals.
 const THRESHOLD: Threshold = Threshold::new(2.0, OUTAGE_MARGIN);
-
-/// Significance level (Fisher's test) at which the canary counts as failing, or as recovered.
-const ALPHA: f64 = 1e-3;
 
 impl Health {
     /// Returns each release's unsuccessful requests since a step back, if the canary's rate is
@@ -85,6 +83,7 @@ impl Health {
 
     fn is_clearly_higher(&self, faults: Tally, other: Tally) -> bool {
         let threshold = THRESHOLD.at_least(self.settings.successes.threshold);
-        self.is_higher(faults, other, threshold, ALPHA)
+        self.compare(faults, other)
+            .exceeds(threshold, Significance::Strong.alpha())
     }
 }

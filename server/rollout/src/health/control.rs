@@ -4,6 +4,7 @@ use trimtab_load::rate::ALPHA;
 use trimtab_load::threshold::Threshold;
 
 use super::Health;
+use super::comparison::{Comparison, Significance};
 use super::faults::Evidence;
 use crate::assessment::{Classification, Context, ControlFeatureLoss};
 use crate::finding::Control;
@@ -30,24 +31,6 @@ const WORKING_FAULT_RATE_MAX: f64 = 0.75;
 
 /// A degraded control blocks further steps back at this multiple of the canary's latency.
 const SLOWER_RATIO: f64 = 1.5;
-
-/// Significance level (Fisher's test) at which a worse control blocks a step back.
-const BLOCK_STEP_BACK_ALPHA: f64 = 0.2;
-
-/// Significance level (Fisher's test) at which a harmful step back is undone.
-const UNDO_STEP_BACK_ALPHA: f64 = 0.01;
-
-/// The same level for the comparison at the first step, which is repeated throughout an outage.
-const FIRST_STEP_ALPHA: f64 = 1e-3;
-
-/// A comparison of the two releases over several intervals.
-struct ReleaseComparison {
-    /// The non-success rate minus the service's normal redirects and client errors, or `None` if
-    /// the release had no traffic.
-    impact: Sides<Option<f64>>,
-    /// The p-value for the control being worse.
-    p_value: f64,
-}
 
 impl Health {
     /// Returns a finding if the control is worse than the canary.
@@ -125,8 +108,9 @@ impl Health {
         let capped_faults =
             last_minute.control.started() + Tally::new(total.min(rate_before * requests), requests);
 
-        let threshold = STEP_BACK_FAULT_THRESHOLD;
-        let is_worse = self.is_higher(capped_faults, before, threshold, UNDO_STEP_BACK_ALPHA);
+        let is_worse = self
+            .compare(capped_faults, before)
+            .exceeds(STEP_BACK_FAULT_THRESHOLD, Significance::Moderate.alpha());
         let after = self.sum_unsuccessful(INTERVALS_PER_MINUTE);
         is_worse.then(|| Control::HarmfulStepBack {
             before: before.to_rate().fraction(),
@@ -139,16 +123,18 @@ impl Health {
     /// The finding only clears after a full minute within the threshold. A control without traffic
     /// keeps its last known rate.
     pub(super) fn update_control_problem(&mut self, context: &Context<'_>) {
+        // This runs throughout a healthy rollout, and a false positive blocks stepping back, so it
+        // needs even more than strong evidence.
         let mut windows = vec![(INTERVALS_PER_MINUTE, ALPHA)];
         // Weaker evidence is enough if the service is degraded.
         let is_degraded = self.assess_recent(context).classification > Classification::Skipped;
         if is_degraded && context.rollout.phase.detour().is_none() {
-            windows.push((SETTLING, BLOCK_STEP_BACK_ALPHA));
+            windows.push((SETTLING, Significance::Weak.alpha()));
         } else if is_degraded && context.step.index == 0 {
             // The canary now has too few requests in any one minute to show that the control can't
             // carry its share.
             let settled = self.settled_windows();
-            windows.extend(settled.map(|count| (count, FIRST_STEP_ALPHA)));
+            windows.extend(settled.map(|count| (count, Significance::Strong.alpha())));
         }
 
         for (count, alpha) in windows {
@@ -156,14 +142,15 @@ impl Health {
             if comparison.exceeds(CONTROL_FAULT_THRESHOLD, alpha) {
                 let Sides { canary, control } = self.sum_faults(count).map(|side| side.started());
                 self.state.control_problem = Some(Evidence { canary, control });
-                self.state.control_fault_rate = comparison.impact.control.unwrap_or(0.0);
+                self.state.control_fault_rate = comparison.rate.unwrap_or(0.0);
                 return;
             }
         }
 
         if self.state.control_problem.is_some() && self.has_intervals(INTERVALS_PER_MINUTE) {
-            let Sides { canary, control } = self.compare_sides(INTERVALS_PER_MINUTE).impact;
-            let control = control.unwrap_or(self.state.control_fault_rate);
+            let minute = self.compare_sides(INTERVALS_PER_MINUTE);
+            let control = minute.rate.unwrap_or(self.state.control_fault_rate);
+            let canary = minute.reference;
             if canary.is_some_and(|canary| control <= CONTROL_FAULT_THRESHOLD.above(canary)) {
                 self.state.control_problem = None;
             }
@@ -183,7 +170,7 @@ impl Health {
         let faults = self.compare_sides(SETTLING);
         may_be_broken
             || is_slower
-            || faults.exceeds(STEP_BACK_FAULT_THRESHOLD, BLOCK_STEP_BACK_ALPHA)
+            || faults.exceeds(STEP_BACK_FAULT_THRESHOLD, Significance::Weak.alpha())
     }
 
     /// Returns each release's mean latency, or `None` in the step's first minute.
@@ -193,8 +180,8 @@ impl Health {
             .filter(|_| self.has_intervals(INTERVALS_PER_MINUTE))
     }
 
-    /// Compares the releases over the last `count` intervals.
-    fn compare_sides(&self, count: u32) -> ReleaseComparison {
+    /// Compares the control with the canary over the last `count` intervals.
+    fn compare_sides(&self, count: u32) -> Comparison {
         let Sides { canary, control } = self.sum_faults(count);
         let tallies = |canary_faults: &Breakdown, control_faults: &Breakdown| {
             // Exclude the control's worst instance or bucket set, so that one bad machine can't
@@ -211,24 +198,15 @@ impl Health {
         let unsuccessful = tallies(&canary.unsuccessful, &control.unsuccessful);
         let failed = tallies(&canary.failed, &control.failed);
         let p_value = |faults: Sides<Tally>| faults.control.p_value_above(faults.canary);
+        let rate = |side: Side| {
+            let rate = self.abnormal_rate(unsuccessful[side])?;
+            Some(rate.max(failed[side].mean().unwrap_or(0.0)))
+        };
 
-        ReleaseComparison {
-            impact: Sides::from_fn(|side| {
-                let rate = self.abnormal_rate(unsuccessful[side])?;
-                Some(rate.max(failed[side].mean().unwrap_or(0.0)))
-            }),
+        Comparison {
+            rate: rate(Side::Control),
+            reference: rate(Side::Canary),
             p_value: p_value(unsuccessful).min(p_value(failed)),
         }
-    }
-}
-
-impl ReleaseComparison {
-    /// Returns whether the control's impact significantly exceeds `threshold`.
-    fn exceeds(&self, threshold: Threshold, alpha: f64) -> bool {
-        self.p_value < alpha
-            && self
-                .impact
-                .both()
-                .is_some_and(|impact| impact.control > threshold.above(impact.canary))
     }
 }
