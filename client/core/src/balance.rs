@@ -9,6 +9,7 @@
 //! Request outcomes feed back into latency and error rate estimates, outlier detection and load
 //! reports. This module does no I/O, and takes time and randomness as arguments.
 
+pub(crate) mod avoidance;
 pub mod endpoint;
 pub(crate) mod endpoint_group;
 pub mod endpoint_set;

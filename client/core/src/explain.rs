@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::balance::avoidance::Avoidance;
 use crate::balance::endpoint::{Connection, Endpoint};
 use crate::balance::endpoint_group::Locality;
 pub use crate::balance::endpoint_stats::ConnectionState;
@@ -93,6 +94,11 @@ pub struct InstanceExplanation {
     ///
     /// When an ejection ends, the count is set to one less than the policy's limit.
     pub consecutive_failures: u32,
+    /// A moving average of the fraction of this process's requests that didn't succeed, between 0
+    /// and 1. It includes client errors and redirects, and doesn't decay while the instance is idle.
+    ///
+    /// This is `None` before the first request. Those placed by consistent hashing don't count.
+    pub error_rate: Option<f64>,
     /// The number of in-flight requests from this process, or 0 if `connection` is `None`.
     pub in_flight: u32,
     /// A moving average of the time to response headers, which decays while the instance is idle.
@@ -111,6 +117,9 @@ pub enum Verdict {
     Active,
     /// The instance receives traffic that exceeds the capacity of the caller's zone.
     Spillover,
+    /// The instance has a higher error rate than its peers, so it gets less than its share. One
+    /// that always fails only gets a few requests a minute.
+    Avoided,
     /// The instance's group isn't receiving traffic.
     GroupHasNoShare,
     /// The instance is registered but not ready.
@@ -147,11 +156,12 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
             .map(|endpoint| (&*endpoint.id, endpoint))
             .collect();
 
+        let avoidance = Avoidance::new(source.view.policy.balancing, source.endpoints.iter());
         let groups = source
             .view
             .groups
             .iter()
-            .map(|group| explain_group(self, group, &endpoints, now));
+            .map(|group| explain_group(self, group, &endpoints, &avoidance, now));
 
         Explanation {
             service: service.to_owned(),
@@ -168,6 +178,7 @@ fn explain_group<C: Connection>(
     picker: &Picker<Arc<Endpoint<C>>>,
     group: &Group,
     endpoints: &BTreeMap<&str, &Arc<Endpoint<C>>>,
+    avoidance: &Avoidance<'_>,
     now: Instant,
 ) -> GroupExplanation {
     let position = picker.position(&group.name);
@@ -188,7 +199,11 @@ fn explain_group<C: Connection>(
 
     let instances = group.instances.iter().map(|instance| {
         let endpoint = endpoints.get(&*instance.id).copied();
-        let verdict = verdict(instance, endpoint, gets_requests, &localities);
+        let is_avoided = endpoint.is_some_and(|endpoint| avoidance.avoids(endpoint, now));
+        let verdict = match verdict(instance, endpoint, gets_requests, &localities) {
+            Verdict::Active | Verdict::Spillover if is_avoided => Verdict::Avoided,
+            verdict => verdict,
+        };
         explain_instance(instance, endpoint, verdict, now)
     });
 
@@ -218,6 +233,7 @@ fn explain_instance<C: Connection>(
         connection: endpoint.map(|endpoint| endpoint.connection.state()),
         ejected: endpoint.is_some_and(|endpoint| endpoint.is_ejected()),
         consecutive_failures: stats.map_or(0, |stats| stats.outliers.consecutive_failures()),
+        error_rate: stats.and_then(|stats| stats.error_rate.get()),
         in_flight: stats.map_or(0, |stats| stats.in_flight()),
         latency: stats.and_then(|stats| stats.expected_latency(now)),
         verdict,
@@ -331,7 +347,7 @@ fn write_table(f: &mut fmt::Formatter<'_>, instances: &[InstanceExplanation]) ->
         "STATUS",
         "CAPACITY",
         "CONNECTION",
-        "FAILURES",
+        "ERRORS",
         "IN FLIGHT",
         "LATENCY",
         "VERDICT",
@@ -363,6 +379,7 @@ impl InstanceExplanation {
     fn row(&self) -> [String; 10] {
         let dash = || "-".to_owned();
         let zone = Some(&self.zone).filter(|zone| !zone.is_empty());
+        let errors = self.error_rate.map(|rate| format!("{:.0}%", 100.0 * rate));
         let latency = self.latency.map(|latency| format!("{latency:.1?}"));
         [
             self.id.clone(),
@@ -371,7 +388,7 @@ impl InstanceExplanation {
             self.status.to_owned(),
             self.capacity.to_string(),
             self.connection.map_or_else(dash, |state| state.to_string()),
-            self.consecutive_failures.to_string(),
+            errors.unwrap_or_else(dash),
             self.in_flight.to_string(),
             latency.unwrap_or_else(dash),
             self.verdict.to_string(),
@@ -395,6 +412,7 @@ impl fmt::Display for Verdict {
         f.pad(match self {
             Self::Active => "receiving traffic",
             Self::Spillover => "receiving spillover from the caller's zone",
+            Self::Avoided => "avoided: more errors than its peers",
             Self::GroupHasNoShare => "skipped: group receives no traffic",
             Self::NotReady => "skipped: not ready",
             Self::Draining => "skipped: draining",

@@ -43,6 +43,7 @@ pub(crate) struct EndpointCounts {
     pub(crate) connecting: usize,
     pub(crate) disconnected: usize,
     pub(crate) ejected: usize,
+    pub(crate) avoided: usize,
     /// Whether the group is in panic mode, where ejected endpoints also receive traffic.
     pub(crate) in_panic: bool,
 }
@@ -153,6 +154,7 @@ impl EndpointSetMetrics {
         }
 
         gauge!("trimtab_client_ejected_instances", labels.clone()).set(counts.ejected as f64);
+        gauge!("trimtab_client_avoided_instances", labels.clone()).set(counts.avoided as f64);
         gauge!("trimtab_client_panic_mode", labels).set(f64::from(u8::from(counts.in_panic)));
     }
 }

@@ -11,6 +11,7 @@ use metrics::{
 };
 use tonic::Code;
 use trimtab_client::Client;
+use trimtab_client::explain::Verdict;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::WAIT_TIMEOUT;
@@ -151,6 +152,33 @@ async fn requests_retries_and_ejections_are_counted_by_group() {
     let ejections =
         "trimtab_client_ejections_total{service=catalog,group=v1,reason=consecutive_failures}";
     assert_eq!(recorder.get(ejections), 1.0);
+}
+
+#[tokio::test]
+async fn avoided_instance_is_counted_and_explained() {
+    let recorder = TestRecorder::default();
+    // A thread-local recorder works because the test runtime is single-threaded.
+    let _guard = metrics::set_default_local_recorder(&recorder);
+    let cluster = Cluster::start(1).await;
+    let instances = Instance::registered(&cluster, "v1", 3).await;
+    let client = Client::new(&cluster.endpoints()).unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
+    let catalog = CatalogClient::new(balancer.clone());
+
+    instances[0].fail(Fault::Error(Code::ResourceExhausted));
+    let avoided = "trimtab_client_avoided_instances{service=catalog,group=v1}";
+    let started = Instant::now();
+    while recorder.get(avoided) == 0.0 {
+        drop(get(&catalog, 1).await);
+        assert!(started.elapsed() < WAIT_TIMEOUT, "it is not avoided");
+    }
+    assert_eq!(recorder.get(avoided), 1.0);
+
+    let explanation = balancer.explain();
+    let instances = &explanation.groups[0].instances;
+    let facts = Vec::from_iter(instances.iter().map(|one| (one.verdict, one.error_rate)));
+    let healthy = (Verdict::Active, Some(0.0));
+    assert_eq!(facts, [(Verdict::Avoided, Some(1.0)), healthy, healthy]);
 }
 
 #[tokio::test]

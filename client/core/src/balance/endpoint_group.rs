@@ -32,7 +32,7 @@ const LATENCY_TOLERANCE: f64 = 2.0;
 const CLOSE_CALL_REQUESTS: f64 = 3.0;
 
 /// How far an endpoint's error rate may exceed its peer's before it counts against it.
-const ERROR_TOLERANCE: f64 = 0.05;
+pub(crate) const ERROR_TOLERANCE: f64 = 0.05;
 
 /// How steeply errors count against an endpoint. An error rate 10 points above its peer's doubles
 /// its cost, and 50 points multiplies it by 64.

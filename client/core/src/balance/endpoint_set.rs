@@ -166,6 +166,8 @@ impl<C: Connection> EndpointSet<C> {
 
         let ejections_changed = self.detect_outliers(now, rng);
         let slow_start_advanced = self.slow_start.advance(now);
+        // Avoiding an endpoint doesn't need a new picker, so nothing else would update its gauge.
+        self.update_metrics(now);
         released || ejections_changed || slow_start_advanced
     }
 
@@ -219,8 +221,8 @@ impl<C: Connection> EndpointSet<C> {
             .with_source(source);
 
         self.configure_load_reports();
-        self.update_metrics(picker.fallback());
         self.log_fallback(picker.fallback());
+        self.update_metrics(now);
         picker
     }
 

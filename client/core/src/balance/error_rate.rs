@@ -53,6 +53,12 @@ impl ErrorRate {
         self.has_errors.store(has_errors, Ordering::Relaxed);
     }
 
+    /// Returns the rate, from 0 to 1, or `None` before the first request.
+    pub(crate) fn get(&self) -> Option<f64> {
+        let average = self.lock();
+        average.updated_at.map(|_| average.rate)
+    }
+
     /// Returns how much higher this rate is than `other`, from -1 to 1.
     ///
     /// If `other` is worse, the difference decays with the time since its last request, so that it

@@ -86,6 +86,10 @@ fn group_fixtures() -> Vec<(Group, Vec<InstanceFixture>)> {
                     has_free_stream: false,
                     ..good("v1-8", "a")
                 },
+                InstanceFixture {
+                    failures: 2,
+                    ..good("v1-9", "a")
+                },
             ],
         ),
         (
@@ -146,6 +150,10 @@ fn explanation() -> Explanation {
         }
         for _ in 0..fixture.failures {
             stats.outliers.record(Outcome::Failure);
+            stats.error_rate.record(now, true);
+        }
+        if fixture.latency_ms > 0 && fixture.failures == 0 {
+            (0..100).for_each(|_| stats.error_rate.record(now, false));
         }
         if fixture.ejected {
             stats.outliers.eject();

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
+use crate::balance::avoidance::Avoidance;
 use crate::balance::endpoint::Connection;
 use crate::balance::endpoint_set::EndpointSet;
 use crate::balance::endpoint_stats::ConnectionState;
@@ -38,7 +40,11 @@ impl<C: Connection> EndpointSet<C> {
         self.metrics.record_ejection(&change.group, reason);
     }
 
-    pub(super) fn update_metrics(&mut self, fallback: &Fallback) {
+    pub(super) fn update_metrics(&mut self, now: Instant) {
+        let Some(fallback) = &self.fallback else {
+            return;
+        };
+
         let mut groups: BTreeMap<Arc<str>, EndpointCounts> = BTreeMap::new();
         let mut unreachable_weight = 0;
         for group in &self.view.groups {
@@ -49,6 +55,7 @@ impl<C: Connection> EndpointSet<C> {
             }
         }
 
+        let avoidance = Avoidance::new(self.view.policy.balancing, self.endpoints.values());
         for endpoint in self.endpoints.values() {
             let counts = groups.entry(Arc::clone(&endpoint.group)).or_default();
             match endpoint.connection.state() {
@@ -59,6 +66,7 @@ impl<C: Connection> EndpointSet<C> {
                 }
             }
             counts.ejected += usize::from(endpoint.is_ejected());
+            counts.avoided += usize::from(avoidance.avoids(endpoint, now));
         }
 
         let revision = self.view.revision;
