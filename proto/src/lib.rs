@@ -131,9 +131,5 @@ impl std::fmt::Debug for Checksum {
     }
 }
 
-/// Callers report per-instance success counts only if the service has at most this many instances
-/// and its traffic is split between groups.
-pub const COUNTED_INSTANCES_MAX: usize = 64;
-
-/// Maximum number of instances in a load report.
-pub const REPORTED_INSTANCES_MAX: usize = 256;
+/// Maximum number of instances that a load report lists for one group.
+pub const REPORTED_INSTANCES_MAX: usize = 4_096;

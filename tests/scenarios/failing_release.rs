@@ -5,7 +5,7 @@ use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_client::Error;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::watch_request::Kind as RequestKind;
-use trimtab_proto::v1::{AlarmKind, DescribeResponse, GroupLoad, InstanceErrors, LoadReports};
+use trimtab_proto::v1::{AlarmKind, DescribeResponse, GroupLoad, InstanceLoad, LoadReports};
 use trimtab_tests::alarms;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
@@ -22,7 +22,6 @@ fn report(service: &str, failed: [(&str, u64); 2]) -> RequestKind {
     });
     RequestKind::LoadReports(LoadReports {
         loads: loads.collect(),
-        ..LoadReports::default()
     })
 }
 
@@ -171,14 +170,13 @@ async fn client_errors_and_unreachable_requests_block_a_switch() {
 async fn faulty_instance_causes_a_warning_without_blocking_a_switch() {
     let switched = switch_after(|reports| {
         reports.loads[1].errors = 300;
-        let instances = [("b", 0), ("c", 300)].map(|(id, errors)| InstanceErrors {
-            service: "catalog".to_owned(),
+        let instances = [("b", 0), ("c", 300)].map(|(id, errors)| InstanceLoad {
             instance_id: id.to_owned(),
             errors,
             requests: 300,
-            ..InstanceErrors::default()
+            ..InstanceLoad::default()
         });
-        reports.instance_errors.extend(instances);
+        reports.loads[1].instances.extend(instances);
     });
     let warnings = switched.await.expect("the release is healthy").join("\n");
     assert!(
@@ -203,12 +201,14 @@ async fn early_errors_from_one_instance_are_not_blamed_on_the_release() {
         unreachable!("it reports");
     };
     reports.loads[0].requests = 6_000;
-    reports.instance_errors.push(InstanceErrors {
-        service: "catalog".to_owned(),
-        instance_id: "c".to_owned(),
-        errors: 12,
-        ..InstanceErrors::default()
-    });
+    for id in ["b", "c", "d", "e", "f", "g", "h", "i", "j", "k"] {
+        reports.loads[1].instances.push(InstanceLoad {
+            instance_id: id.to_owned(),
+            requests: 60,
+            errors: if id == "c" { 12 } else { 0 },
+            ..InstanceLoad::default()
+        });
+    }
     watch.send(RequestKind::LoadReports(reports)).await;
     let status = eventually(
         "the load report",
@@ -234,11 +234,11 @@ async fn early_errors_from_one_instance_are_not_blamed_on_the_release() {
 async fn instance_is_not_an_outlier_if_its_only_peer_may_be_idle() {
     let rejected = switch_after(|reports| {
         reports.loads[1].errors = 300;
-        reports.instance_errors.push(InstanceErrors {
-            service: "catalog".to_owned(),
+        reports.loads[1].instances.push(InstanceLoad {
             instance_id: "c".to_owned(),
+            requests: 300,
             errors: 300,
-            ..InstanceErrors::default()
+            ..InstanceLoad::default()
         });
     });
     let message = rejected.await.expect_err("the release fails").to_string();

@@ -22,7 +22,6 @@ fn report(latency_buckets: Vec<u32>, errors: u64) -> RequestKind {
             latency_buckets,
             ..GroupLoad::default()
         }],
-        ..LoadReports::default()
     })
 }
 

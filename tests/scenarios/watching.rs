@@ -222,7 +222,6 @@ fn load(group: &str, requests: u64, age: Duration) -> RequestKind {
             in_flight: 0,
             ..GroupLoad::default()
         }],
-        ..LoadReports::default()
     })
 }
 

@@ -217,7 +217,7 @@ pub(crate) fn baseline() -> History {
                 ..LoadResponse::default()
             }),
         );
-        history.record(Timestamp::from_millis(at_ms), &poll);
+        history.record(Timestamp::from_millis(at_ms), &poll, &Registry::new());
     }
     history
 }

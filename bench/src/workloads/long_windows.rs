@@ -70,7 +70,7 @@ fn measure(services: usize) -> SetupResult<Duration> {
         recent_history.expire(now);
         for service in registry.services() {
             recent_history.record(
-                service.name().as_str(),
+                service,
                 now.saturating_sub(Duration::from_millis(PERIOD_MS))..now,
                 &requests,
             );

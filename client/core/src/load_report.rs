@@ -6,7 +6,7 @@
 //! routed by weight.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -33,7 +33,6 @@ pub struct Loads {
     groups: Mutex<Groups>,
     /// Requests since the last report for which no instance was available.
     no_instance: AtomicU64,
-    counts_instances: Arc<AtomicBool>,
     sampling: Arc<Sampling>,
 }
 
@@ -74,18 +73,12 @@ impl Loads {
             service: Arc::clone(service),
             groups: Mutex::default(),
             no_instance: AtomicU64::new(0),
-            counts_instances: Arc::default(),
             sampling: Arc::default(),
         }
     }
 
     pub(crate) fn service(&self) -> &Arc<str> {
         &self.service
-    }
-
-    /// Sets whether reports include per-instance success counts.
-    pub(crate) fn set_counts_instances(&self, counts: bool) {
-        self.counts_instances.store(counts, Ordering::Relaxed);
     }
 
     /// Enables response sampling for a rollout of `canary`, or disables it if `canary` is `None`.
@@ -136,11 +129,7 @@ impl Loads {
                     RoutedBy::Weight => Arc::clone(&self.sampling),
                     RoutedBy::Rule => Arc::default(),
                 };
-                Arc::new(GroupLoad::new(
-                    metrics,
-                    Arc::clone(&self.counts_instances),
-                    sampling,
-                ))
+                Arc::new(GroupLoad::new(metrics, sampling))
             });
         Arc::clone(load)
     }

@@ -187,13 +187,13 @@ impl State {
     }
 
     pub(crate) fn record_load_reports(&mut self, reports: wire::LoadReports) {
-        for report in reports.instance_errors {
-            let instance = InstanceKey::new(&report.service, &report.instance_id);
-            let errors = self.instance_errors.entry(instance).or_default();
-            *errors = errors.saturating_add(report.errors);
-        }
-
         for report in reports.loads {
+            for load in &report.instances {
+                let instance = InstanceKey::new(&report.service, &load.instance_id);
+                let errors = self.instance_errors.entry(instance).or_default();
+                *errors = errors.saturating_add(load.errors);
+            }
+
             let load = self
                 .loads
                 .entry(GroupKey::new(&report.service, &report.group))

@@ -362,6 +362,8 @@ pub struct LoadRequest {
     pub table: i32,
     #[prost(bool, tag = "4")]
     pub all_dependencies: bool,
+    #[prost(uint64, tag = "5")]
+    pub instance_window_millis: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LoadResponse {

@@ -536,27 +536,23 @@ pub struct Ack {
 pub struct LoadReports {
     #[prost(message, repeated, tag = "1")]
     pub loads: ::prost::alloc::vec::Vec<GroupLoad>,
-    #[prost(message, repeated, tag = "2")]
-    pub instance_errors: ::prost::alloc::vec::Vec<InstanceErrors>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InstanceErrors {
+pub struct InstanceLoad {
     #[prost(string, tag = "1")]
-    pub service: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
     pub instance_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub requests: u64,
     #[prost(uint64, tag = "3")]
     pub errors: u64,
     #[prost(uint64, tag = "4")]
+    pub overloaded: u64,
+    #[prost(uint64, tag = "5")]
     pub client_errors: u64,
-    #[prost(bool, tag = "5")]
-    pub by_rule: bool,
     #[prost(uint64, tag = "6")]
-    pub requests: u64,
-    #[prost(uint64, tag = "7")]
     pub redirects: u64,
-    #[prost(uint64, tag = "8")]
+    #[prost(uint64, tag = "7")]
     pub latency_micros: u64,
 }
 #[derive(serde::Serialize)]
@@ -599,6 +595,8 @@ pub struct GroupLoad {
     pub retried: u64,
     #[prost(message, repeated, tag = "16")]
     pub samples: ::prost::alloc::vec::Vec<ResponseSamples>,
+    #[prost(message, repeated, tag = "17")]
+    pub instances: ::prost::alloc::vec::Vec<InstanceLoad>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -10,12 +10,13 @@
 
 mod checks;
 mod excess;
+mod remainders;
 mod requests;
 
-use std::collections::BTreeSet;
 use std::iter;
 use std::time::Duration;
 
+use trimtab_registry::instance::Status;
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::view::ServiceView;
 
@@ -23,6 +24,7 @@ pub(crate) use self::checks::ERROR_RATE_THRESHOLD;
 use self::excess::Excess;
 use self::requests::{RequestWindow, Scope};
 use crate::load::LOAD_WINDOW;
+use crate::outliers::{Comparison, Outlier};
 use crate::rate::{FAILURES_MIN, Fault, Rate};
 use crate::recent_history::{LongWindows, Window};
 use crate::service_load::ServiceLoad;
@@ -82,6 +84,9 @@ pub struct Finding {
     /// The release to consider rolling back. Either it performs worse than another release, or the
     /// problem started after it took over the traffic.
     pub suspect: Option<GroupName>,
+    /// For [`Subject::Instance`], whether the service has a high error rate that outliers don't
+    /// explain.
+    pub is_secondary: bool,
     /// Whether the last 10 seconds are enough to show the problem.
     pub is_recent: bool,
 }
@@ -121,22 +126,42 @@ impl Evidence<'_> {
     ///
     /// Causes are ordered before their symptoms.
     pub fn findings(&self) -> Vec<Finding> {
-        let scope = self.with_outliers(Scope::in_use(self.view, self.recent));
+        let scope = Scope::in_use(self.view, self.recent, self.outliers());
         let mut findings = self.scan_windows(&scope);
         findings.sort_by_key(|finding| finding.subject.kind());
 
-        // When a single instance accounts for the errors, advise a drain instead of a rollback.
-        let has_instance_finding = findings
-            .iter()
-            .any(|finding| finding.subject.kind() == FindingKind::InstanceHighErrorRate);
+        let has_finding = |kind| {
+            findings
+                .iter()
+                .any(|finding| finding.subject.kind() == kind)
+        };
+        if !has_finding(FindingKind::ServiceHighErrorRate) {
+            return findings;
+        }
+
+        // When outliers account for the errors, advise a drain instead of a rollback. An outlier
+        // can last for days with hardly any traffic, so don't assume that it does.
+        let is_explained = has_finding(FindingKind::InstanceHighErrorRate)
+            && self
+                .recent_then_long_windows(&scope, &self.long.all)
+                .find(|window| window.service_rates().all.faults >= FAILURES_MIN)
+                .is_some_and(|window| window.is_explained_by_outliers());
         for finding in &mut findings {
-            if has_instance_finding {
-                finding.only_release = None;
-            } else if finding.subject == Subject::Service {
-                finding.suspect = self.release_worse_since_switch(&scope).cloned();
+            match finding.subject {
+                Subject::Service if is_explained => finding.only_release = None,
+                Subject::Service => {
+                    finding.suspect = self.release_worse_since_switch(&scope).cloned();
+                }
+                Subject::Instance(..) => finding.is_secondary = !is_explained,
+                Subject::Faults(..) | Subject::Successes(_) | Subject::Latency(_) => {}
             }
         }
         findings
+    }
+
+    /// Returns the service's faulty instances.
+    pub fn outliers(&self) -> Vec<Outlier> {
+        self.long.outliers.with_recent(self.view, self.recent)
     }
 
     /// Returns the release that took over all traffic in the last hour, if its error rate is well
@@ -161,31 +186,50 @@ impl Evidence<'_> {
         gaining: Vec<GroupName>,
         losing: Vec<GroupName>,
     ) -> Vec<Finding> {
-        let scope = self.with_outliers(Scope {
+        self.scan_windows(&Scope {
             evaluated: gaining,
             compared_with: Some(losing),
-            outliers: BTreeSet::new(),
+            outliers: self.outliers(),
+        })
+    }
+
+    /// Reports the outliers that callers can still send traffic to.
+    fn outlier_findings(&self, scope: &Scope) -> Vec<Finding> {
+        let in_service = scope.outliers.iter().filter(|outlier| {
+            let instance = self.view.instances.get(&outlier.id);
+            let is_ready = instance.is_some_and(|instance| instance.status() == Status::Ready);
+            is_ready && scope.evaluated.contains(&outlier.group)
         });
-        self.scan_windows(&scope)
+
+        let findings = in_service.map(|outlier| {
+            let Outlier {
+                group, id, fault, ..
+            } = outlier;
+            let Comparison { instance, peers } = outlier.counts;
+            let message = format!(
+                "instance {id} has {} of {} across {} requests, compared with {} for the rest of \
+                 {group}",
+                fault.rate_phrase(),
+                instance.percent(),
+                instance.requests,
+                peers.percent(),
+            );
+            Finding {
+                is_recent: false,
+                ..Finding::new(
+                    Subject::Instance(group.clone(), id.clone(), *fault),
+                    message,
+                )
+            }
+        });
+        findings.collect()
     }
 
-    /// Returns `scope` with `outliers` set to the instances that are outliers in any window, for
-    /// either kind of fault.
-    fn with_outliers(&self, scope: Scope) -> Scope {
-        let outliers = self
-            .recent_then_long_windows(&scope, self.long.comparable())
-            .flat_map(|window| Fault::ALL.map(|fault| window.outlier_analysis(fault)))
-            .flat_map(|outlier_analysis| outlier_analysis.outliers)
-            .map(|outlier| outlier.id)
-            .collect();
-        Scope { outliers, ..scope }
-    }
-
-    /// Collects findings from the recent window, the long windows and active alarms, in that order.
+    /// Collects findings from outliers, the recent window, the long windows and active alarms.
     ///
     /// Only the first finding for each subject is kept, so the shortest window wins.
     fn scan_windows(&self, scope: &Scope) -> Vec<Finding> {
-        let mut findings = Vec::new();
+        let mut findings = self.outlier_findings(scope);
         for finding in self.recent_window(scope).findings() {
             add_if_new(&mut findings, finding);
         }
@@ -333,7 +377,6 @@ impl Evidence<'_> {
             is_long: false,
             is_settled: self.is_settled,
             before_switch: self.long.before_switch.as_ref(),
-            solo: &self.long.solo,
         }
     }
 
@@ -349,11 +392,11 @@ impl Evidence<'_> {
     }
 }
 
-/// Adds a finding unless its release or instance already has one of the same kind.
+/// Adds a finding unless its release already has one of the same kind.
 fn add_if_new(findings: &mut Vec<Finding>, new: Finding) {
-    let is_same = |finding: &Finding| match (&finding.subject, &new.subject) {
-        (Subject::Instance(_, id, _), Subject::Instance(_, new_id, _)) => id == new_id,
-        (a, b) => a.kind() == b.kind() && a.group() == b.group(),
+    let is_same = |finding: &Finding| {
+        finding.subject.kind() == new.subject.kind()
+            && finding.subject.group() == new.subject.group()
     };
     if !findings.iter().any(is_same) {
         findings.push(new);
@@ -404,8 +447,7 @@ impl FiringAlarm {
 
     /// Returns the subjects that can keep this alarm firing.
     ///
-    /// A `FiringAlarm` doesn't identify an instance, so the list is empty for an instance alarm.
-    /// Such an alarm resolves as soon as no window shows an outlier.
+    /// The list is empty for an instance alarm, which lasts as long as the instance is an outlier.
     fn subjects(&self) -> Vec<Subject> {
         match (self.kind, self.group.clone()) {
             (FindingKind::ServiceHighErrorRate, _) => vec![Subject::Service],

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use trimtab_proto::screens::v1alpha1::{GroupRequests, LoadHistory, LoadPeriod};
 use trimtab_registry::name::GroupName;
+use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
 
 use crate::load::TargetGroup;
@@ -78,7 +79,7 @@ impl History {
     }
 
     /// Records a poll of all services, taken at `now`.
-    pub fn record(&mut self, now: Timestamp, poll: &Poll) {
+    pub fn record(&mut self, now: Timestamp, poll: &Poll, registry: &Registry) {
         let services: BTreeSet<&str> = poll.services().collect();
         let traffic = self
             .cursor
@@ -90,7 +91,10 @@ impl History {
         self.recent_history.expire(now);
         for (service, load) in services.into_iter().zip(&traffic.services) {
             let start = self.last_poll_at.unwrap_or(now);
-            self.recent_history.record(service, start..now, load);
+            let name = service.parse().ok();
+            if let Some(service) = name.and_then(|name| registry.service(&name)) {
+                self.recent_history.record(service, start..now, load);
+            }
 
             for target in target_groups(load) {
                 let group = GroupKey {
@@ -321,7 +325,11 @@ mod tests {
             (response(7, 1, 1_040), response(9, 1, 507)),
         ];
         for (second, (own, other)) in (1..).zip(polls) {
-            history.record(Timestamp::from_secs(second), &poll([own, other]));
+            history.record(
+                Timestamp::from_secs(second),
+                &poll([own, other]),
+                &Registry::new(),
+            );
         }
         let requests = |after| -> Vec<(u32, bool)> {
             let periods = history.for_service("s0", after).periods.into_iter();
@@ -341,13 +349,14 @@ mod tests {
         let mut history = History::default();
         assert_eq!(history.period(), PERIOD_MIN);
         for now in [0, 1].map(Timestamp::from_millis) {
-            history.record(now, &poll([response(7, 5_000, 1)]));
+            history.record(now, &poll([response(7, 5_000, 1)]), &Registry::new());
         }
         assert_eq!(history.period(), Duration::from_secs(18));
         for minute in 1..=120 {
             history.record(
                 Timestamp::from_secs(minute * 60),
                 &poll([response(7, 1, 1 + minute)]),
+                &Registry::new(),
             );
         }
         assert_eq!(

@@ -4,8 +4,8 @@
 //! 2. A [`poll`] collects the totals from every replica. The difference between two polls is the
 //!    traffic in that period, so no request is counted twice.
 //! 3. [`history`] and [`recent_history`] retain those periods.
-//! 4. [`findings`] checks them for errors and high latency, and [`causes`] traces errors to a
-//!    dependency.
+//! 4. [`findings`] checks them for errors and high latency, [`outliers`] traces errors to an
+//!    instance, and [`causes`] traces them to a dependency.
 //!
 //! [`scrape`] provides a second source of data: the Prometheus metrics that instances export.
 //!
@@ -19,7 +19,7 @@ mod fisher_test;
 pub mod history;
 pub mod load;
 pub mod methods;
-mod outliers;
+pub mod outliers;
 pub mod poll;
 pub mod rate;
 pub mod recent_history;

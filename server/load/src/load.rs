@@ -116,6 +116,11 @@ impl Load {
         (self.requests - self.successes()).saturating_add(self.unreachable)
     }
 
+    /// Returns whether there are any errors, client errors or redirects, even if `requests` is 0.
+    pub fn has_faults(&self) -> bool {
+        self.errors > 0 || self.client_faults() > 0
+    }
+
     /// Returns the number of client errors and redirects.
     pub fn client_faults(&self) -> u64 {
         self.client_errors.saturating_add(self.redirects)

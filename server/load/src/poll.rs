@@ -206,6 +206,15 @@ impl Poll {
             .fold(0, u64::saturating_add)
     }
 
+    /// Returns the services that have an instance with recent faults.
+    pub fn services_with_instance_faults(&self) -> impl Iterator<Item = &str> {
+        self.services().filter(|service| {
+            self.rows(service).any(|(.., row)| {
+                !row.instance_id.is_empty() && totals::since(row, None).has_faults()
+            })
+        })
+    }
+
     /// Drops unreachable replicas that are known to have no callers.
     pub fn forget_idle_replicas(&mut self, may_have_callers: impl Fn(ReplicaId) -> bool) {
         self.process_ids
@@ -229,6 +238,7 @@ impl Poll {
                 let table = Table::from_messages(&row.methods);
                 service.merge_row(row, totals::since(row, None), &table, routing);
             }
+            service.reconcile_instances();
         }
         cluster
     }
@@ -297,8 +307,11 @@ impl Cursor {
             self.totals.insert(key, current);
         }
 
+        by_weight.reconcile_instances();
+        by_name.reconcile_instances();
         ServiceLoad {
             routed_by_name: by_name.groups,
+            instances_by_name: by_name.instances,
             ..by_weight
         }
     }

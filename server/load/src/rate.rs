@@ -152,6 +152,15 @@ impl Rate {
         }
     }
 
+    /// Returns what's left of this sample without `part` of it.
+    pub fn without(self, part: Rate) -> Rate {
+        let requests = self.requests.saturating_sub(part.requests);
+        Rate {
+            requests,
+            faults: self.faults.saturating_sub(part.faults).min(requests),
+        }
+    }
+
     /// Returns whether this rate exceeds `threshold` relative to `other`, and is significantly
     /// higher than `other`.
     pub fn is_worse(self, other: Rate, threshold: Threshold) -> bool {

@@ -15,8 +15,8 @@ use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
 
 use crate::load::{Load, TargetGroup};
-use crate::outliers::solo::{SoloAges, SoloTracker};
-use crate::rate::{FAILURES_MIN, FAULT_ALARM_THRESHOLD, Fault, Rate, misses_share};
+use crate::outliers::service::{KnownOutliers, ServiceOutliers};
+use crate::rate::{Fault, Rate, misses_share};
 use crate::service_load::ServiceLoad;
 
 /// Nominal window lengths. Windows consist of whole slices, so they can be slightly shorter.
@@ -40,7 +40,7 @@ const LAST_REQUESTS: u64 = 30;
 pub struct RecentHistory {
     /// Each service's time slices, oldest first.
     slices: HashMap<String, VecDeque<Slice>>,
-    solo: HashMap<String, SoloTracker>,
+    outliers: HashMap<String, ServiceOutliers>,
     /// Each service's latest switch, kept for `SWITCH_RETENTION`.
     switches: HashMap<String, Switch>,
 }
@@ -65,7 +65,7 @@ pub struct LongWindows {
     pub(crate) before_switch: Option<BeforeSwitch>,
     /// The old releases' last known error rate, for an hour after a switch.
     pub(crate) old_error_rate: Option<Rate>,
-    pub(crate) solo: SoloAges,
+    pub(crate) outliers: KnownOutliers,
 }
 
 #[derive(Debug)]
@@ -99,6 +99,8 @@ enum Baseline {
 struct Slice {
     time: Range<Timestamp>,
     groups: Vec<(TargetGroup, Load)>,
+    /// Only covers the polls in which an instance had faults, which are all that's needed to
+    /// exclude an outlier.
     instances: BTreeMap<(GroupName, InstanceId), InstanceRequests>,
 }
 
@@ -114,14 +116,16 @@ struct InstanceRequests {
 
 impl RecentHistory {
     /// Records a service's traffic during `period`.
-    pub fn record(&mut self, service: &str, period: Range<Timestamp>, load: &ServiceLoad) {
-        let slices = self.slices.entry(service.to_owned()).or_default();
-        let solo = self.solo.entry(service.to_owned()).or_default();
-        solo.record(period.end, load, |group, id| {
-            let mut instances = slices.iter().flat_map(|slice| slice.instances.keys());
-            instances.any(|(other_group, other)| other_group == group && other != id)
-        });
+    pub fn record(&mut self, service: &Service, period: Range<Timestamp>, load: &ServiceLoad) {
+        let name = service.name().as_str();
+        if let Some(route) = service.route() {
+            let length = period.end.saturating_duration_since(period.start);
+            let instances = service.instances().map(|instance| &**instance);
+            let outliers = self.outliers.entry(name.to_owned()).or_default();
+            outliers.record(length, &route.policy, instances, load);
+        }
 
+        let slices = self.slices.entry(name.to_owned()).or_default();
         match slices.back_mut() {
             Some(last) if period.end <= last.time.start.saturating_add(SLICE_LENGTH) => {
                 last.time.end = period.end;
@@ -145,10 +149,8 @@ impl RecentHistory {
             slices.retain(|slice| retained.contains(&slice.time.end));
             !slices.is_empty()
         });
-        self.solo.retain(|service, solo| {
-            solo.expire(&retained);
-            self.slices.contains_key(service)
-        });
+        self.outliers
+            .retain(|service, _| self.slices.contains_key(service));
     }
 
     /// Snapshots the traffic before each switch to the deployed release, and keeps it for an hour.
@@ -205,16 +207,17 @@ impl RecentHistory {
             .switches
             .get(name)
             .filter(|switch| change.is_some_and(|change| change.revision == switch.revision));
-        let solo = self.solo.get(name).map(|solo| solo.ages(now));
+        let outliers = self.outliers.get(name).map(ServiceOutliers::snapshot);
+        let outliers = outliers.unwrap_or_default();
         LongWindows {
-            all: build_windows(slices, slices.len(), now),
+            all: build_windows(slices, slices.len(), now, &outliers),
             since_change: (comparable_slices < slices.len())
-                .then(|| build_windows(slices, comparable_slices, now)),
+                .then(|| build_windows(slices, comparable_slices, now, &outliers)),
             before_switch: switch.and_then(|switch| switch.before.clone()),
             old_error_rate: switch
                 .map(|switch| switch.old_error_rate)
                 .filter(|rate| rate.requests > 0),
-            solo: solo.unwrap_or_default(),
+            outliers,
         }
     }
 }
@@ -242,7 +245,12 @@ fn has_custom_thresholds(registry: &Registry, switch: &RouteChange) -> bool {
 }
 
 /// Builds a window of each length from at most the newest `count` slices.
-fn build_windows(slices: &VecDeque<Slice>, count: usize, now: Timestamp) -> Vec<Window> {
+fn build_windows(
+    slices: &VecDeque<Slice>,
+    count: usize,
+    now: Timestamp,
+    outliers: &KnownOutliers,
+) -> Vec<Window> {
     let mut windows = Vec::new();
     let mut groups = BTreeMap::<TargetGroup, Load>::new();
     let mut summed_slices = 0;
@@ -271,7 +279,7 @@ fn build_windows(slices: &VecDeque<Slice>, count: usize, now: Timestamp) -> Vec<
         windows.push(Window {
             length: now.saturating_duration_since(oldest.time.start),
             load: ServiceLoad {
-                instances: sum_by_instance(window_slices, &groups),
+                instances: sum_outliers(window_slices, outliers),
                 prior_error_rate: earlier_loads
                     .map(|(_, load)| Rate::from_requests(load))
                     .sum(),
@@ -283,37 +291,27 @@ fn build_windows(slices: &VecDeque<Slice>, count: usize, now: Timestamp) -> Vec<
     windows
 }
 
-/// Sums traffic per instance.
-///
-/// This is the expensive part of building a window, so it's skipped unless some group has enough
-/// faults for an alarm.
-fn sum_by_instance<'a>(
-    slices: impl Iterator<Item = &'a Slice>,
-    groups: &BTreeMap<TargetGroup, Load>,
+/// Sums each outlier's traffic. No other instance's is needed, and summing them all is expensive.
+fn sum_outliers<'a>(
+    slices: impl Iterator<Item = &'a Slice> + Clone,
+    outliers: &KnownOutliers,
 ) -> BTreeMap<GroupName, BTreeMap<InstanceId, Load>> {
     let mut by_group = BTreeMap::<GroupName, BTreeMap<InstanceId, Load>>::new();
-    let mut rates = groups.values().map(|load| Fault::Unsuccessful.rate(load));
-    let may_alarm = rates
-        .any(|rate| rate.faults >= FAILURES_MIN && rate.fraction() > FAULT_ALARM_THRESHOLD.margin);
-    if !may_alarm {
-        return by_group;
-    }
+    for outlier in &outliers.confirmed {
+        let key = (outlier.group.clone(), outlier.id.clone());
+        let mut sum = InstanceRequests::default();
+        for requests in slices.clone().filter_map(|slice| slice.instances.get(&key)) {
+            sum.add(*requests);
+        }
 
-    let mut sums = BTreeMap::<&(GroupName, InstanceId), InstanceRequests>::new();
-    for (instance, requests) in slices.flat_map(|slice| &slice.instances) {
-        sums.entry(instance).or_default().add(*requests);
-    }
-    for ((group, id), sum) in sums {
         let load = Load {
             requests: sum.requests,
             errors: sum.errors,
             client_errors: sum.client_faults,
             ..Load::default()
         };
-        by_group
-            .entry(group.clone())
-            .or_default()
-            .insert(id.clone(), load);
+        let (group, id) = key;
+        by_group.entry(group).or_default().insert(id, load);
     }
     by_group
 }
@@ -400,7 +398,7 @@ impl Slice {
         }
 
         for (group, instances) in &load.instances {
-            for (id, load) in instances {
+            for (id, load) in instances.iter().filter(|(_, load)| load.has_faults()) {
                 let sum = self
                     .instances
                     .entry((group.clone(), id.clone()))

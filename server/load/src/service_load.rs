@@ -35,8 +35,11 @@ pub struct ServiceLoad {
     pub method_tables: BTreeMap<TargetGroup, Table>,
     /// Response samples per group. Only collected during rollouts.
     pub samples: BTreeMap<TargetGroup, Samples>,
-    /// Traffic per instance. Some callers omit successful requests.
+    /// The traffic in `groups` by instance, from callers that report this breakdown. Outside a
+    /// rollout, it's only collected for services with recent faults.
     pub instances: BTreeMap<GroupName, BTreeMap<InstanceId, Load>>,
+    /// The traffic per instance that `instances` leaves out because it wasn't routed by weight.
+    pub instances_by_name: BTreeMap<GroupName, BTreeMap<InstanceId, Load>>,
     /// The service's error rate in the minutes before this traffic was measured.
     pub prior_error_rate: Rate,
     /// Traffic from each caller identity that reported faults. Identities come from client
@@ -62,6 +65,7 @@ static NO_LOAD: ServiceLoad = ServiceLoad {
     method_tables: BTreeMap::new(),
     samples: BTreeMap::new(),
     instances: BTreeMap::new(),
+    instances_by_name: BTreeMap::new(),
     prior_error_rate: Rate {
         requests: 0,
         faults: 0,
@@ -99,7 +103,7 @@ impl ServiceLoad {
 
         if !row.instance_id.is_empty() {
             if let (Some(group), Ok(id)) = (target, InstanceId::parse(&row.instance_id))
-                && load.requests > 0
+                && (load.requests > 0 || load.has_faults())
             {
                 merge_load(self.instances.entry(group).or_default(), id, load);
             }
@@ -128,6 +132,35 @@ impl ServiceLoad {
                 .merge(table);
         }
         merge_load(&mut self.groups, target, load);
+    }
+
+    /// Makes each instance's request count cover its faults, once all rows have been merged.
+    ///
+    /// Envoy reports the two separately, possibly to different replicas, so one can lag the other.
+    pub(crate) fn reconcile_instances(&mut self) {
+        for load in self.instances.values_mut().flat_map(BTreeMap::values_mut) {
+            let faults = load.errors.saturating_add(load.client_faults());
+            load.requests = load.requests.max(faults);
+        }
+    }
+
+    /// Returns an instance's traffic, however it was routed.
+    pub(crate) fn instance_loads(
+        &self,
+        group: &GroupName,
+        id: &InstanceId,
+    ) -> impl Iterator<Item = &Load> {
+        [&self.instances, &self.instances_by_name]
+            .into_iter()
+            .filter_map(move |groups| groups.get(group)?.get(id))
+    }
+
+    pub(crate) fn has_instance_faults(&self) -> bool {
+        let groups = self.instances.values();
+        groups
+            .chain(self.instances_by_name.values())
+            .flat_map(BTreeMap::values)
+            .any(Load::has_faults)
     }
 
     /// Returns the per-group traffic to show operators.

@@ -2,6 +2,8 @@
 //!
 //! The traffic in a period is the difference between the totals at its start and end.
 
+mod instance;
+
 use std::collections::VecDeque;
 use std::iter;
 use std::time::Duration;
@@ -10,6 +12,7 @@ use trimtab_proto::internal::v1::{LoadTotals, RequestTotals, TablePeriod};
 use trimtab_proto::latency::Latencies;
 use trimtab_proto::v1::MethodRequests;
 
+pub use self::instance::InstanceSeries;
 use crate::load::{LOAD_WINDOW, Load};
 use crate::methods::Methods;
 use crate::samples::SampleTotals;
@@ -37,13 +40,13 @@ const EXACT_ROWS_MAX: usize = 1_000;
 /// time since the older mark.
 const MARK_INTERVAL: Duration = Duration::from_secs(300);
 
-/// How long a report keeps its series active, and how long a fault counts as recent.
+/// How long a report keeps its series active.
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(300);
 
 /// Minimum interval between checkpoints, and therefore the resolution of the recent window.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Cumulative counters for one group, instance or identity. All times are monotonic, and must be
+/// Cumulative counters for one group or identity. All times are monotonic, and must be
 /// measured from the same origin.
 #[derive(Debug, Default)]
 pub struct Series {
@@ -59,7 +62,6 @@ pub struct Series {
     /// Replaces `older_mark` after [`MARK_INTERVAL`].
     newer_mark: Mark,
     last_request_at: Option<Duration>,
-    last_fault_at: Option<Duration>,
 }
 
 /// The reports received during one [`CHECKPOINT_INTERVAL`].
@@ -86,9 +88,6 @@ impl Series {
     pub fn add(&mut self, now: Duration, load: &Load) {
         let requested_at = load.last_request_age.map(|age| now.saturating_sub(age));
         self.last_request_at = self.last_request_at.max(requested_at);
-        if load.faults() > 0 {
-            self.last_fault_at = Some(now);
-        }
 
         if now >= self.newer_mark.at + MARK_INTERVAL {
             let before = self.before_window(now);
@@ -185,12 +184,6 @@ impl Series {
         self.checkpoints
             .back()
             .is_some_and(|last| now.saturating_sub(last.at) < ACTIVITY_WINDOW)
-    }
-
-    /// Returns whether an unsuccessful request was reported in the last five minutes.
-    pub fn has_recent_fault(&self, now: Duration) -> bool {
-        self.last_fault_at
-            .is_some_and(|at| now.saturating_sub(at) < ACTIVITY_WINDOW)
     }
 
     /// Returns the error count for the last [`LOAD_WINDOW`].

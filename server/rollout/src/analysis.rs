@@ -450,10 +450,13 @@ impl Analysis {
             .clock
             .advance(added_intervals, snapshot.elapsed, is_warm);
 
+        let service = snapshot.registry.service(&canary.service);
+        let route = service.and_then(|service| service.route());
         Context {
             rollout,
             canary,
             step,
+            policy: route.map(|route| route.policy).unwrap_or_default(),
             instances,
             ready,
             clock: shared.clock,

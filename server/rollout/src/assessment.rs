@@ -3,6 +3,7 @@
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::{Metric, MetricUnit, SignalVerdict};
 use trimtab_registry::instance::Instance;
+use trimtab_registry::policy::RoutePolicy;
 use trimtab_registry::rollout::{Canary, Rollout};
 use trimtab_registry::timestamp::Timestamp;
 
@@ -19,6 +20,7 @@ pub(crate) struct Context<'a> {
     pub(crate) rollout: &'a Rollout,
     pub(crate) canary: &'a Canary,
     pub(crate) step: Step,
+    pub(crate) policy: RoutePolicy,
     /// Each release's registered instances.
     pub(crate) instances: Sides<Vec<&'a Instance>>,
     /// The subset of `instances` that are ready.

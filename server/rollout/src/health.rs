@@ -37,9 +37,9 @@ use self::successes::Successes;
 use self::window::{ErrorsAndLatency, INTERVALS_PER_QUARTER, Period, WINDOW_INTERVALS};
 use crate::assessment::Context;
 use crate::interval::Interval;
+use crate::outliers::ReleaseOutliers;
 use crate::settings::Settings;
-use crate::sides::Sides;
-use crate::statistics::outliers::Outliers;
+use crate::sides::{Side, Sides};
 use crate::statistics::tally::Tally;
 use crate::step::{INTERVALS_PER_MINUTE, SETTLING, Stage, interval_seconds};
 
@@ -54,7 +54,9 @@ const OUTAGE_MARGIN: f64 = 0.25;
 pub(crate) struct Health {
     pub(crate) state: HealthCheckpoint,
     settings: HealthSettings,
-    outliers: Sides<Outliers>,
+    outliers: Sides<ReleaseOutliers>,
+    /// Like `outliers.canary`, but for unsuccessful requests of any kind.
+    rejecting_instances: ReleaseOutliers,
     window: Window<Period>,
 }
 
@@ -123,7 +125,8 @@ impl Health {
         Self {
             state,
             settings,
-            outliers: Sides::default(),
+            outliers: Sides::from_fn(|side| ReleaseOutliers::new(side, Fault::Failure)),
+            rejecting_instances: ReleaseOutliers::new(Side::Canary, Fault::Unsuccessful),
             window: Window::new(WINDOW_INTERVALS),
         }
     }
@@ -170,23 +173,24 @@ impl Health {
             let traffic = &interval.sides[side];
             let outliers = &mut self.outliers[side];
             let failures = &faults[side].failed;
-            outliers.record(
-                failures,
-                traffic.unattributed_requests(),
-                &context.ready[side],
-            );
+            outliers.record(context, traffic, failures);
             // Requests that couldn't reach one release went to the other, so they aren't
             // service-wide errors.
             let unreachable = Tally::new(1.0, 1.0) * traffic.load.unreachable as f64;
-            // At 100%, callers only name the instance for failed requests. An ejected instance
-            // would look like a healthy peer, and the instance that serves its traffic like an
-            // outlier.
+            // At 100%, no other signal compares error rates, so nothing else would move traffic off
+            // an outlier that callers keep using.
             let outlier = match context.step.stage {
                 Stage::FullTraffic => Tally::default(),
-                _ => outliers.outlier_tally(failures),
+                _ => outliers.worst_tally(failures),
             };
             failures.all - outlier - unreachable
         });
+
+        self.rejecting_instances.record(
+            context,
+            &interval.sides.canary,
+            &faults.canary.unsuccessful,
+        );
 
         if self.is_baseline_period(context) {
             let control = &interval.sides.control;

@@ -59,7 +59,7 @@ pub(crate) struct ReleaseTraffic {
     pub(crate) table: Table,
     /// The responses that callers sampled.
     pub(crate) samples: Samples,
-    /// Traffic per instance. Some callers omit successful requests.
+    /// Traffic per instance, which only some callers report.
     pub(crate) instances: BTreeMap<InstanceId, Load>,
     /// Traffic from each caller identity that reported faults. Empty without TLS.
     pub(crate) identities: Vec<(String, Load)>,
@@ -238,18 +238,6 @@ impl ReleaseTraffic {
             client_errors: scale(load.client_errors),
             latency_total: latency.unwrap_or_default(),
             ..Load::default()
-        }
-    }
-
-    /// Returns the number of requests not attributed to an instance, or 0 if most successes are
-    /// attributed.
-    pub(crate) fn unattributed_requests(&self) -> f64 {
-        let attributed: u64 = self.instances.values().map(|load| load.requests).sum();
-        let unattributed = self.load.requests.saturating_sub(attributed);
-        if unattributed > self.load.successes() / 2 {
-            unattributed as f64
-        } else {
-            0.0
         }
     }
 

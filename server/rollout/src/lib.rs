@@ -30,6 +30,7 @@ mod interval;
 mod messages;
 mod metrics;
 mod moves;
+mod outliers;
 mod queries;
 pub mod reason;
 mod settings;

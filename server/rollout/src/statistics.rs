@@ -3,7 +3,6 @@
 //! See `docs/internals/statistics.md` for why each one was chosen.
 
 mod control_rate;
-pub(crate) mod outliers;
 pub(crate) mod sequential_test;
 pub(crate) mod sign_test;
 pub(crate) mod tally;

@@ -8,6 +8,7 @@ pub(crate) mod convert;
 pub mod disruptions;
 mod drained_groups;
 pub mod hang_limits;
+mod instance_totals;
 mod poll;
 pub mod report_limit;
 pub mod totals;

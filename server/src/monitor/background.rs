@@ -16,7 +16,6 @@ use trimtab_load::findings::{Evidence, FiringAlarm};
 use trimtab_load::history::History;
 use trimtab_load::recent_history::LongWindows;
 use trimtab_load::service_load::ServiceLoad;
-use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_proto::screens::v1alpha1::{LoadHistory, TimelineKind};
 use trimtab_proto::v1::{Alarm, AlarmKind, DescribeResponse, Severity};
 use trimtab_registry::name::ServiceName;
@@ -160,18 +159,17 @@ impl Monitor {
 
     /// Polls every replica and records the load history until canceled.
     pub(crate) async fn record_load(self: Arc<Self>) {
+        let mut polled_at = Instant::now();
         loop {
             let now = wall_clock::now();
-            let mut poll = self
-                .callers
-                .poll_load(None, TablePeriod::Unspecified, LOAD_TIMEOUT)
-                .await;
+            let elapsed = std::mem::replace(&mut polled_at, Instant::now()).elapsed();
+            let mut poll = self.callers.poll_active_groups(elapsed, LOAD_TIMEOUT).await;
             poll.forget_idle_replicas(|replica| self.callers.poller.was_serving(replica));
 
             let registry = self.cluster.raft.registry();
             let period = {
                 let mut history = self.state.load.lock();
-                history.record(now, &poll);
+                history.record(now, &poll, &registry);
                 history.recent_history.track_switches(&registry, now);
                 history.period()
             };

@@ -279,7 +279,7 @@ impl Monitor {
         let first_revision = revisions.first().copied();
         let ((callers, checkpoint), load, replica_alarms) = tokio::join!(
             self.callers_and_checkpoint(&scope, &registry, &names, revisions),
-            self.callers.poll_load(Some(&names), table, QUERY_TIMEOUT),
+            self.callers.poll_load(&names, table, QUERY_TIMEOUT),
             other_replicas::collect(self, &names, with_certificates),
         );
 
@@ -362,7 +362,7 @@ impl Monitor {
     /// Returns the recent load on `services`, from the replicas that respond within `timeout`.
     pub(crate) async fn load(&self, services: &[ServiceName], timeout: Duration) -> ClusterLoad {
         self.callers
-            .poll_load(Some(services), TablePeriod::Unspecified, timeout)
+            .poll_load(services, TablePeriod::Unspecified, timeout)
             .await
             .recent()
     }

@@ -133,7 +133,7 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
     let (poll, lagging) = tokio::join!(
         operations
             .callers
-            .poll_load(Some(&services), TablePeriod::Total, POLL_TIMEOUT),
+            .poll_load(&services, TablePeriod::Total, POLL_TIMEOUT),
         services_with_lagging_pollers(operations, &registry, &services)
     );
 

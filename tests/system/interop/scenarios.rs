@@ -6,6 +6,7 @@ mod conformance;
 mod dependencies;
 mod edge_hosts;
 mod faults;
+mod faulty_instance;
 mod go_and_java;
 mod idle_request;
 mod nack;
@@ -73,6 +74,14 @@ pub(crate) const CONCURRENT: &[Scenario] = &[
     Scenario {
         name: "go_and_java_use_a_renewed_certificate",
         run: over_tls::renewal,
+    },
+    Scenario {
+        name: "instance_that_envoy_ejects_is_identified",
+        run: faulty_instance::through_envoy,
+    },
+    Scenario {
+        name: "instance_that_the_crate_avoids_is_identified",
+        run: faulty_instance::with_client_crate,
     },
     Scenario {
         name: "tutorial_for_java_and_spring_boot",

@@ -13,7 +13,7 @@ use trimtab_proto::latency::Latencies;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::watch_request::Kind;
 use trimtab_proto::v1::{
-    GroupLoad, Hello, InstanceErrors, LoadReports, Subscribe, WatchRequest, WatchResponse,
+    GroupLoad, Hello, InstanceLoad, LoadReports, Subscribe, WatchRequest, WatchResponse,
 };
 
 use super::{REPLICAS, Service};
@@ -94,8 +94,14 @@ async fn send_load_reports(sender: Sender<WatchRequest>, services: Vec<Service>)
         ticks.tick().await;
         let mut reports = LoadReports::default();
         for group in services.iter().flat_map(|service| &service.groups) {
-            // Rotate the failing instance so that replicas track totals for all of them.
+            // Rotate the failing instance so that none of them is an outlier.
             let failing_instance = &group[second % group.len()];
+            let instances = group.iter().map(|instance| InstanceLoad {
+                instance_id: instance.id.clone(),
+                requests: REQUESTS_PER_REPORT.div_ceil(group.len() as u64),
+                errors: (instance.id == failing_instance.id).into(),
+                ..InstanceLoad::default()
+            });
             reports.loads.push(GroupLoad {
                 service: failing_instance.service.clone(),
                 group: failing_instance.group.clone(),
@@ -107,17 +113,8 @@ async fn send_load_reports(sender: Sender<WatchRequest>, services: Vec<Service>)
                 last_request_age: Some(prost_types::Duration::default()),
                 latency_buckets: latencies.to_counts(),
                 in_flight: 5,
+                instances: instances.collect(),
                 ..GroupLoad::default()
-            });
-            reports.instance_errors.push(InstanceErrors {
-                service: failing_instance.service.clone(),
-                instance_id: failing_instance.id.clone(),
-                errors: 1,
-                client_errors: 0,
-                by_rule: false,
-                requests: 0,
-                redirects: 0,
-                latency_micros: 0,
             });
         }
         send(&sender, Kind::LoadReports(reports)).await?;

@@ -324,8 +324,7 @@ fn render_failing_instances(status: &DescribeResponse) -> String {
     }
     table.fit(1, 8);
 
-    let note = "an instance that callers have ejected gets few requests, so it may not be listed";
-    table.render() + &wrapped("note:", DIM, note)
+    table.render()
 }
 
 /// Lists the instances that aren't ready and why, starting with the longest wait.

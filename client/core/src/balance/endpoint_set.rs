@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use rand::Rng;
-use trimtab_proto::COUNTED_INSTANCES_MAX;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::balance::endpoint::{Connection, Endpoint};
@@ -251,15 +250,6 @@ impl<C: Connection> EndpointSet<C> {
     fn configure_load_reports(&self) {
         let weighted = self.weights.iter().filter(|(_, weight)| *weight > 0);
         let is_split = weighted.count() > 1;
-
-        let instances: usize = self
-            .view
-            .groups
-            .iter()
-            .map(|group| group.instances.len())
-            .sum();
-        self.loads
-            .set_counts_instances(is_split && instances <= COUNTED_INSTANCES_MAX);
 
         let canary = if is_split {
             self.view.canary.as_ref()

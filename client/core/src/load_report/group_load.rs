@@ -1,7 +1,6 @@
 //! Per-group request accounting.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -26,8 +25,6 @@ const SAMPLES_MAX: usize = 256;
 #[derive(Debug)]
 pub(crate) struct GroupLoad {
     pub(crate) metrics: GroupMetrics,
-    /// Whether to count successes per instance. Other outcomes are counted per instance regardless.
-    counts_instances: Arc<AtomicBool>,
     sampling: Arc<Sampling>,
     state: Mutex<State>,
 }
@@ -58,7 +55,7 @@ pub(crate) struct Counts {
     pub(crate) retried: u64,
     pub(crate) latency_total: Duration,
     pub(crate) latencies: Latencies,
-    /// Keyed by instance ID. Only includes successes while `counts_instances` is set.
+    /// Keyed by instance ID.
     pub(crate) instances: BTreeMap<Arc<str>, InstanceCounts>,
     pub(crate) samples: Vec<ResponseSamples>,
 }
@@ -68,6 +65,8 @@ pub(crate) struct Counts {
 pub(crate) struct InstanceCounts {
     pub(crate) requests: u64,
     pub(crate) errors: Errors,
+    /// Failures that a rate limit could explain.
+    pub(crate) overloaded: u64,
     pub(crate) latency_total: Duration,
 }
 
@@ -131,14 +130,9 @@ enum Phase {
 // === impl GroupLoad ===
 
 impl GroupLoad {
-    pub(super) fn new(
-        metrics: GroupMetrics,
-        counts_instances: Arc<AtomicBool>,
-        sampling: Arc<Sampling>,
-    ) -> Self {
+    pub(super) fn new(metrics: GroupMetrics, sampling: Arc<Sampling>) -> Self {
         Self {
             metrics,
-            counts_instances,
             sampling,
             state: Mutex::default(),
         }
@@ -255,11 +249,7 @@ impl GroupLoad {
             let latency = request.latency.unwrap_or(duration);
 
             let class = status.outcome();
-            let counts_for_instance = class != requests::Outcome::Success
-                || self.counts_instances.load(Ordering::Relaxed);
-            state
-                .counts
-                .add(counts_for_instance.then_some(instance), class, latency);
+            state.counts.add(Some(instance), status, latency);
             state.counts.retried +=
                 u64::from(request.is_retried && class == requests::Outcome::Failure);
 
@@ -375,8 +365,7 @@ impl GroupLoad {
 
 impl State {
     fn record_failure(&mut self, instance: Option<&Arc<str>>, key: Key, status: Status) {
-        self.counts
-            .add(instance, requests::Outcome::Failure, Duration::ZERO);
+        self.counts.add(instance, status, Duration::ZERO);
         self.methods.record(key, status);
         self.has_changed = true;
     }
@@ -548,7 +537,8 @@ impl Counts {
         }
     }
 
-    fn add(&mut self, instance: Option<&Arc<str>>, outcome: requests::Outcome, latency: Duration) {
+    fn add(&mut self, instance: Option<&Arc<str>>, status: Status, latency: Duration) {
+        let outcome = status.outcome();
         match outcome {
             requests::Outcome::Canceled => return,
             requests::Outcome::Success => {
@@ -565,6 +555,7 @@ impl Counts {
             let counts = self.instances.entry(Arc::clone(instance)).or_default();
             counts.requests += 1;
             counts.errors.add(outcome);
+            counts.overloaded += u64::from(status.is_overload());
             if outcome == requests::Outcome::Success {
                 counts.latency_total += latency;
             }

@@ -3,10 +3,10 @@
 use trimtab_registry::instance::Status;
 use trimtab_registry::name::GroupName;
 
+use super::remainders::Remainders;
 use super::requests::{RequestWindow, ServiceRates, client_fault_rate};
 use super::{Finding, Subject};
 use crate::load::Load;
-use crate::outliers::OutlierAnalysis;
 use crate::rate::{
     ALPHA, FAILURES_MIN, Fault, Rate, estimate_if_much_slower, is_within_noise,
     median_if_much_faster,
@@ -14,13 +14,6 @@ use crate::rate::{
 
 /// Service-wide error rate that produces a finding even with no other release to compare against.
 pub(crate) const ERROR_RATE_THRESHOLD: f64 = 0.05;
-
-/// Significance level for reporting an outlier.
-///
-/// This is stricter than [`ALPHA`] because every instance is another opportunity for a false
-/// positive. An outlier that is only significant at `ALPHA` isn't reported, but is still excluded
-/// from its release's fault rate.
-const OUTLIER_ALPHA: f64 = 2e-7;
 
 /// Highest error rate that can be considered normal for a service.
 pub(super) const NORMAL_ERROR_RATE_MAX: f64 = 0.5;
@@ -41,20 +34,17 @@ impl RequestWindow<'_> {
         findings
     }
 
-    /// Returns the findings about individual releases and instances.
+    /// Returns the findings about individual releases.
     pub(super) fn comparison_findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for fault in Fault::ALL {
-            let outlier_analysis = self.outlier_analysis(fault);
+            let remainders = self.remainders(fault);
             findings.extend(self.check_per_identity(fault, |window| {
                 window
                     .evaluated_releases()
-                    .filter_map(|(group, load)| {
-                        window.fault_rate_finding(group, load, &outlier_analysis)
-                    })
+                    .filter_map(|(group, load)| window.fault_rate_finding(group, load, &remainders))
                     .collect()
             }));
-            findings.extend(self.outlier_findings(&outlier_analysis));
         }
 
         if self.is_settled {
@@ -88,9 +78,9 @@ impl RequestWindow<'_> {
         &self,
         group: &GroupName,
         load: &Load,
-        outlier_analysis: &OutlierAnalysis<'_>,
+        remainders: &Remainders<'_>,
     ) -> Option<Finding> {
-        let fault = outlier_analysis.fault;
+        let fault = remainders.fault;
         let is_compared =
             |group: &GroupName| fault == Fault::Failure || self.serves_all_paths(group);
         // Groups with no ready instances are covered by a separate alarm.
@@ -102,8 +92,8 @@ impl RequestWindow<'_> {
         let others = self
             .other_releases(group)
             .filter(|(other, _)| is_compared(other));
-        let (better, better_rate) = outlier_analysis.significantly_better(group, load, others)?;
-        let rate = outlier_analysis.rate(group, load);
+        let (better, better_rate) = remainders.significantly_better(group, load, others)?;
+        let rate = remainders.rate(group, load);
         let mut message = format!(
             "{group} has {} of {} across {} requests, compared with {} for {better}",
             fault.rate_phrase(),
@@ -143,35 +133,16 @@ impl RequestWindow<'_> {
         instances.any(|instance| instance.group() == group && instance.status() == Status::Ready)
     }
 
-    /// Reports statistically significant outliers that are still ready.
-    fn outlier_findings(&self, outlier_analysis: &OutlierAnalysis<'_>) -> Vec<Finding> {
-        let ready_outliers = outlier_analysis.outliers.iter().filter(|outlier| {
-            let instance = self.view.instances.get(&outlier.id);
-            let is_ready = instance.is_some_and(|instance| instance.status() == Status::Ready);
-            is_ready && outlier.p_value < OUTLIER_ALPHA
-        });
-        // Long windows still contain traffic to rolled-back releases, whose outliers no longer
-        // matter.
-        let relevant_outliers = ready_outliers
-            .filter(|outlier| !self.is_long || self.scope.evaluated.contains(outlier.group));
-
-        let findings = relevant_outliers.map(|outlier| {
-            let message = format!(
-                "instance {} accounts for {} of the {} {} to {}",
-                outlier.id,
-                outlier.faults,
-                outlier.group_faults,
-                outlier_analysis.fault.noun(),
-                outlier.group
-            );
-            let subject = Subject::Instance(
-                outlier.group.clone(),
-                outlier.id.clone(),
-                outlier_analysis.fault,
-            );
-            Finding::new(subject, message)
-        });
-        findings.collect()
+    /// Returns whether the service would have an acceptable error rate, or less than half its
+    /// current one, without its outliers.
+    pub(super) fn is_explained_by_outliers(&self) -> bool {
+        let remainders = self.remainders(Fault::Failure);
+        let remaining: Rate = self
+            .routed_groups()
+            .map(|(group, load)| remainders.rate(group, load))
+            .sum();
+        let all = self.service_rates().all;
+        remaining.fraction() < ERROR_RATE_THRESHOLD.max(all.fraction() / 2.0)
     }
 
     /// Reports a release whose success rate has halved since the switch.
@@ -344,6 +315,7 @@ impl Finding {
             affects_every_release: false,
             better: None,
             suspect: None,
+            is_secondary: false,
             is_recent: true,
         }
     }

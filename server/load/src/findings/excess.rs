@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use trimtab_registry::name::{GroupName, InstanceId};
+use trimtab_registry::name::GroupName;
 
 use super::checks::{ERROR_RATE_THRESHOLD, NORMAL_ERROR_RATE_MAX};
+use super::remainders::Remainders;
 use super::requests::{RequestWindow, ServiceRates, client_fault_rate};
 use super::{Finding, Subject};
-use crate::outliers::OutlierAnalysis;
 use crate::rate::{
     FAULT_ALARM_THRESHOLD, Fault, LATENCY_ALARM_THRESHOLD, Rate, SLOW_FRACTION, chernoff_bound,
 };
@@ -16,7 +16,7 @@ use crate::rate::{
 const RECOVERY_ALPHA: f64 = 1e-3;
 
 /// A subject's rate of failed or slow requests, and the threshold for that rate.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Excess {
     pub(super) rate: Rate,
     /// Highest acceptable rate, or `None` if the window has nothing to compare against.
@@ -51,11 +51,11 @@ impl RequestWindow<'_> {
         match subject {
             Subject::Service => self.service_excess(),
             Subject::Faults(group, fault) => {
-                let outlier_analysis = self.outlier_analysis(*fault);
+                let remainders = self.remainders(*fault);
                 Excess {
-                    rate: outlier_analysis.rate(group, &self.load_for(group)),
+                    rate: remainders.rate(group, &self.load_for(group)),
                     threshold: self
-                        .lowest_fault_rate(group, &outlier_analysis)
+                        .lowest_fault_rate(group, &remainders)
                         .map(|(_, fraction)| FAULT_ALARM_THRESHOLD.above(fraction)),
                 }
             }
@@ -67,34 +67,8 @@ impl RequestWindow<'_> {
                     .map(|before| client_fault_rate(&before.load).fraction().midpoint(1.0)),
             },
             Subject::Latency(group) => self.latency_excess(group),
-            Subject::Instance(group, id, fault) => self.instance_excess(group, id, *fault),
-        }
-    }
-
-    fn instance_excess(&self, group: &GroupName, id: &InstanceId, fault: Fault) -> Excess {
-        let group_rate = fault.rate(&self.load_for(group));
-        let instance = self
-            .service
-            .instances
-            .get(group)
-            .and_then(|loads| loads.get(id));
-        // Long windows with few faults have no per-instance counts, so fall back to the
-        // group's rate.
-        let Some(instance) = instance else {
-            return Excess {
-                rate: group_rate,
-                threshold: Some(FAULT_ALARM_THRESHOLD.above(0.0)),
-            };
-        };
-
-        let rate = fault.rate(instance);
-        let peer_rate = Rate {
-            requests: group_rate.requests.saturating_sub(rate.requests),
-            faults: group_rate.faults.saturating_sub(rate.faults),
-        };
-        Excess {
-            rate,
-            threshold: Some(FAULT_ALARM_THRESHOLD.above(peer_rate.fraction())),
+            // Outliers are tracked across windows, rather than measured in one.
+            Subject::Instance(..) => Excess::default(),
         }
     }
 
@@ -136,10 +110,7 @@ impl RequestWindow<'_> {
                 },
                 threshold: Some(SLOW_FRACTION),
             },
-            None => Excess {
-                rate: Rate::default(),
-                threshold: None,
-            },
+            None => Excess::default(),
         }
     }
 
@@ -147,11 +118,11 @@ impl RequestWindow<'_> {
     fn lowest_fault_rate(
         &self,
         group: &GroupName,
-        outlier_analysis: &OutlierAnalysis<'_>,
+        remainders: &Remainders<'_>,
     ) -> Option<(&GroupName, f64)> {
         self.other_releases(group)
             .filter(|(_, load)| load.requests > 0)
-            .map(|(other, load)| (other, outlier_analysis.rate(other, load).fraction()))
+            .map(|(other, load)| (other, remainders.rate(other, load).fraction()))
             .min_by(|(_, a), (_, b)| a.total_cmp(b))
     }
 
@@ -208,8 +179,8 @@ impl RequestWindow<'_> {
         let (better, suspect) = match &subject {
             Subject::Service | Subject::Instance(..) => (None, None),
             Subject::Faults(group, fault) => {
-                let outlier_analysis = self.outlier_analysis(*fault);
-                let better = self.lowest_fault_rate(group, &outlier_analysis);
+                let remainders = self.remainders(*fault);
+                let better = self.lowest_fault_rate(group, &remainders);
                 (better.map(|(other, _)| other), Some(group.clone()))
             }
             Subject::Successes(group) => (None, Some(group.clone())),
@@ -233,6 +204,7 @@ impl RequestWindow<'_> {
             affects_every_release: false,
             better: better.cloned(),
             suspect,
+            is_secondary: false,
             is_recent: false,
             subject,
         }

@@ -1,16 +1,16 @@
 //! One window of traffic, and the releases to evaluate in it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trimtab_registry::group::GroupState;
-use trimtab_registry::name::{GroupName, InstanceId};
+use trimtab_registry::name::GroupName;
 use trimtab_registry::rule::Condition;
 use trimtab_registry::view::ServiceView;
 
+use super::remainders::Remainders;
 use crate::load::{Load, TargetGroup};
-use crate::outliers::OutlierAnalysis;
-use crate::outliers::solo::SoloAges;
+use crate::outliers::Outlier;
 use crate::rate::{Fault, Rate};
 use crate::recent_history::BeforeSwitch;
 use crate::service_load::ServiceLoad;
@@ -21,8 +21,8 @@ pub(super) struct Scope {
     pub(super) evaluated: Vec<GroupName>,
     /// Releases to compare with, or `None` for every release that received traffic.
     pub(super) compared_with: Option<Vec<GroupName>>,
-    /// Outliers found in any window. Their faults don't count against their releases.
-    pub(super) outliers: BTreeSet<InstanceId>,
+    /// Faulty instances, whose faults don't count against their releases.
+    pub(super) outliers: Vec<Outlier>,
 }
 
 /// One window of a service's traffic, with the context needed to check it.
@@ -39,7 +39,6 @@ pub(super) struct RequestWindow<'a> {
     /// Whether the window lies entirely after the last route change.
     pub(super) is_settled: bool,
     pub(super) before_switch: Option<&'a BeforeSwitch>,
-    pub(super) solo: &'a SoloAges,
 }
 
 /// Service-wide error rates.
@@ -55,7 +54,7 @@ impl Scope {
     /// Selects the groups that currently receive traffic by weight, by rule or by name.
     ///
     /// A window may also contain traffic to other groups, but only from before a route change.
-    pub(super) fn in_use(view: &ServiceView, recent: &ServiceLoad) -> Self {
+    pub(super) fn in_use(view: &ServiceView, recent: &ServiceLoad, outliers: Vec<Outlier>) -> Self {
         let in_use = view.groups.iter().filter(|(group, state)| {
             let by_name = recent.routed_by_name.get(&Some(group.clone()));
             let has_direct_requests = by_name.is_some_and(|load| load.requests > 0);
@@ -64,7 +63,7 @@ impl Scope {
         Self {
             evaluated: in_use.map(|(group, _)| group.clone()).collect(),
             compared_with: None,
-            outliers: BTreeSet::new(),
+            outliers,
         }
     }
 }
@@ -95,16 +94,9 @@ impl<'a> RequestWindow<'a> {
         })
     }
 
-    /// Finds this window's outliers.
-    pub(super) fn outlier_analysis(&self, fault: Fault) -> OutlierAnalysis<'a> {
-        let was_solo = |id: &InstanceId| self.solo.get(id).is_some_and(|age| *age < self.length);
-        OutlierAnalysis::new(
-            self.view,
-            self.service,
-            fault,
-            was_solo,
-            &self.scope.outliers,
-        )
+    /// Returns the releases' fault rates without their outliers.
+    pub(super) fn remainders(&self, fault: Fault) -> Remainders<'a> {
+        Remainders::new(self.view, self.service, fault, &self.scope.outliers)
     }
 
     pub(super) fn load_for(&self, group: &GroupName) -> Load {

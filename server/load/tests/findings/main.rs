@@ -7,6 +7,7 @@
 
 mod causes;
 mod dependencies;
+mod instances;
 mod service;
 
 use trimtab_load::findings::FindingKind;

@@ -10,10 +10,11 @@ use trimtab_load::load::{LOAD_WINDOW, Load};
 use trimtab_load::recent_history::RecentHistory;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::latency::Latencies;
+use trimtab_proto::requests::Status;
 use trimtab_registry::command::{
     Change, Command, NewCanary, Register, ServiceShift, Shift, StartRollout, Target, UpdateRollout,
 };
-use trimtab_registry::instance::{DeclaredStatus, InstanceSpec};
+use trimtab_registry::instance::{DeclaredStatus, Instance, InstanceSpec};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, LimitKind, Plan, SignalThreshold};
@@ -42,6 +43,8 @@ pub(crate) struct Release {
     pub(crate) latency_ms: f64,
     /// Whether the first instance fails every request.
     pub(crate) has_dead_instance: bool,
+    /// If set, callers only send the first instance this many requests, every this many seconds.
+    pub(crate) probes: Option<(u64, u64)>,
     /// Number of instances that callers haven't ejected.
     pub(crate) instances_in_use: u64,
     /// Fraction of traffic from callers that never eject instances.
@@ -53,6 +56,7 @@ pub(crate) const HEALTHY: Release = Release {
     client_errors: 0.0,
     latency_ms: 20.0,
     has_dead_instance: false,
+    probes: None,
     instances_in_use: INSTANCES,
     without_ejection: 0.0,
 };
@@ -80,6 +84,7 @@ pub(crate) struct Service {
     registry: Registry,
     now: u64,
     changed_at: u64,
+    probed_at: Option<u64>,
     /// The last two periods, which make up the short window.
     recent: VecDeque<ServiceLoad>,
     recent_history: RecentHistory,
@@ -99,6 +104,7 @@ impl Service {
             registry: Registry::new(),
             now: 0,
             changed_at: 0,
+            probed_at: None,
             recent: VecDeque::new(),
             recent_history: RecentHistory::default(),
             firing: Vec::new(),
@@ -173,6 +179,12 @@ impl Service {
     pub(crate) fn assert_fires(&mut self, kind: FindingKind, within: u64) {
         self.run(within);
         assert!(self.firing().contains(&kind), "{:?}", self.fired_alarms);
+    }
+
+    pub(crate) fn instances(&self, name: &str) -> Vec<&Instance> {
+        let instances = self.registry.service(&self.name).unwrap().instances();
+        let in_group = instances.filter(|instance| *instance.group() == group(name));
+        in_group.map(|instance| &**instance).collect()
     }
 
     pub(crate) fn firing(&self) -> Vec<FindingKind> {
@@ -265,13 +277,16 @@ impl Service {
                 let instance_load = expected * release.traffic_fraction(number);
                 let is_dead = release.has_dead_instance && number == 0;
                 let error_rate = if is_dead { 1.0 } else { release.error_rate };
-                let load = self.requests(
+                let mut load = self.requests(
                     instance_load,
                     Release {
                         error_rate,
                         ..release
                     },
                 );
+                if let Some((requests, seconds)) = release.probes.filter(|_| is_dead) {
+                    load = self.probe(if weight > 0 { requests } else { 0 }, seconds);
+                }
                 add(&mut period, &group(name), &format!("{name}-{number}"), load);
             }
         }
@@ -279,13 +294,23 @@ impl Service {
         let start = Timestamp::from_secs(self.now);
         self.now += PERIOD;
         let now = Timestamp::from_secs(self.now);
-        self.recent_history.record("s", start..now, &period);
+        let service = self.registry.service(&self.name).unwrap();
+        self.recent_history.record(service, start..now, &period);
         self.recent_history.expire(now);
         self.recent_history.track_switches(&self.registry, now);
 
         self.recent.push_front(period);
         self.recent
             .truncate((LOAD_WINDOW.as_secs() / PERIOD) as usize);
+    }
+
+    /// Fails `requests` requests if the last probe was at least `seconds` ago.
+    fn probe(&mut self, requests: u64, seconds: u64) -> Load {
+        if requests == 0 || self.probed_at.is_some_and(|at| self.now < at + seconds) {
+            return Load::default();
+        }
+        self.probed_at = Some(self.now);
+        Load::from_status(Status::ERROR, requests)
     }
 
     /// Generates one instance's load for a period, averaging `expected` requests.
@@ -332,7 +357,7 @@ impl Service {
             id: format!("{name}-{number}").parse().unwrap(),
             group: group(name),
             address: format!("{name}-{number}.test:80").parse().unwrap(),
-            zone: Default::default(),
+            zone: format!("zone-{}", number / 2).parse().unwrap(),
             capacity: Default::default(),
             metadata: Default::default(),
             status: DeclaredStatus::Ready,

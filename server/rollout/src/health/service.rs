@@ -10,7 +10,7 @@ use trimtab_registry::rollout::Cause;
 use super::window::{ErrorsAndLatency, INTERVALS_PER_QUARTER};
 use super::{Health, OUTAGE_MARGIN, REQUESTS_MIN, SERVICE_ERROR_THRESHOLD};
 use crate::assessment::{Assessment, Classification, Context, metric};
-use crate::finding::{NoData, Service};
+use crate::finding::{Finding, NoData, Service};
 use crate::sides::Sides;
 use crate::statistics::tally::Tally;
 use crate::step::{INTERVALS_PER_MINUTE, SETTLING, Stage};
@@ -25,10 +25,39 @@ impl Health {
     /// Evaluates the `service` signal.
     pub(crate) fn assess(&self, context: &Context<'_>) -> Assessment {
         let recent = self.assess_recent(context);
+        if recent.classification <= Classification::Skipped
+            && let Some(suspicion) = self.report_faulty_instance(context)
+        {
+            return Assessment {
+                metrics: recent.metrics,
+                ..suspicion
+            };
+        }
         if recent.classification == Classification::Pass && context.is_step_time_elapsed() {
             return self.assess_bake(context).unwrap_or(recent);
         }
         recent
+    }
+
+    /// Keeps a release at 100% from passing while callers are routing around one of its instances.
+    ///
+    /// The count signals do this at lower shares. Once a release has shipped, it's left to alarms.
+    fn report_faulty_instance(&self, context: &Context<'_>) -> Option<Assessment> {
+        if context.step.stage != Stage::FullTraffic || context.rollout.has_shipped {
+            return None;
+        }
+
+        let detectors = [
+            (&self.outliers.canary, &self.settings.failures),
+            (&self.rejecting_instances, &self.settings.successes),
+        ];
+        detectors.into_iter().find_map(|(outliers, settings)| {
+            let (id, _) = outliers.first().filter(|_| !settings.is_ignored)?;
+            let finding = outliers.finding(context)?;
+            let mut assessment = Assessment::new(Classification::Suspected, finding);
+            assessment.add_finding(Finding::SuggestDrain(id.clone()));
+            Some(assessment)
+        })
     }
 
     /// Keeps a bake from passing while any value exceeds its threshold, even if not significantly.

@@ -5,7 +5,7 @@
 //! | worse | A sequential test has enough evidence, or a rare method fails the end-of-bake test |
 //! | worse under load | After the bake, a full minute is significantly worse than the control |
 //! | service worse | After the bake, a repeated step is significantly worse than the control |
-//! | suspected | A canary instance is a confirmed outlier and is still failing |
+//! | suspected | A canary instance is an outlier |
 //! | inconclusive | The last minute significantly exceeds the threshold |
 //! | inconclusive | The bake's overall rate exceeds the threshold, or isn't yet proven low |
 //! | service unstable | After the bake, a repeated step looks worse, and so does its last minute |
@@ -29,9 +29,9 @@ use super::{Comparison, EVIDENCE_THRESHOLD};
 use crate::assessment::{Assessment, Classification, Context, with_one_point_margin};
 use crate::finding::{Errors, Finding, NoData};
 use crate::interval::{Interval, Origin, row_faults};
+use crate::outliers::ReleaseOutliers;
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
-use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, SEGMENTS_MAX, Tally, is_bucket_set};
 use crate::step::{DECAY, INTERVALS_PER_MINUTE, Stage};
 
@@ -73,7 +73,7 @@ pub(super) struct Counts {
     settings: Settings,
     state: StoredState,
     last_minute: Window<Totals>,
-    outliers: Sides<Outliers>,
+    outliers: Sides<ReleaseOutliers>,
     /// The control's recent faults, by bucket set.
     control_bucket_sets: Breakdown,
     /// The canary's faults in this step, by method and status. This field and the next two are only
@@ -172,7 +172,7 @@ impl Counts {
             settings,
             state: StoredState::decode(state).unwrap_or_default(),
             last_minute: Window::new(INTERVALS_PER_MINUTE),
-            outliers: Sides::default(),
+            outliers: Sides::from_fn(|side| ReleaseOutliers::new(side, fault)),
             control_bucket_sets: Breakdown::default(),
             statuses: Table::default(),
             faults_by_caller: BTreeMap::new(),
@@ -186,7 +186,7 @@ impl Counts {
             let ready = &context.ready[side];
             let is_ignored = |method: &str, _: &Row| self.settings.ignores(method);
             let mut faults = sample.faults(self.fault, ready.len() > 1, is_ignored);
-            self.outliers[side].record(&faults, sample.unattributed_requests(), ready);
+            self.outliers[side].record(context, sample, &faults);
             faults.all = faults.all.started(sample.in_flight_change);
             faults
         });
@@ -245,7 +245,7 @@ impl Counts {
 
         match self.control_bucket_sets.outlier() {
             Some(bucket_set) => control.without(bucket_set),
-            None => control.all - self.outliers.control.outlier_tally(control),
+            None => control.all - self.outliers.control.worst_tally(control),
         }
     }
 
@@ -288,8 +288,8 @@ impl Counts {
 
         // Cold-start errors and an outlier instance's faults must be excluded. Per-method counts
         // aren't broken down by instance, so the only way to do that is to skip the whole interval.
-        let is_skipped = interval.sides.canary.cold_start_errors > 0
-            || self.outliers.canary.candidates().next().is_some();
+        let is_skipped =
+            interval.sides.canary.cold_start_errors > 0 || self.outliers.canary.has_candidate();
 
         // Use the traffic across all methods, since only one release may have served a rare one.
         let split = self.expected_split(

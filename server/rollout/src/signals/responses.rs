@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 use trimtab_load::methods::{COMBINED_METHODS_MAX, METHODS_MAX};
+use trimtab_load::rate::Fault;
 use trimtab_load::samples::{SampleKey, Samples};
 use trimtab_load::table::{Row, Sums};
 use trimtab_load::threshold::Threshold;
@@ -21,9 +22,9 @@ use super::{Comparison, EVIDENCE_THRESHOLD};
 use crate::assessment::{Assessment, Classification, Context, ControlFeatureLoss};
 use crate::finding::Control;
 use crate::interval::{Interval, ReleaseTraffic};
+use crate::outliers::ReleaseOutliers;
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
-use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally, instance_segment};
 use crate::step::{INTERVALS_PER_MINUTE, Stage};
 
@@ -67,7 +68,7 @@ pub(super) struct Responses {
     weight: f64,
     settings: Settings,
     classes: BTreeMap<(String, Status), ResponseClass>,
-    outliers: Outliers,
+    outliers: ReleaseOutliers,
     step: StepTotals,
     /// Methods that the canary served in this step, and whether each was sampled.
     is_sampled_by_method: BTreeMap<String, bool>,
@@ -262,7 +263,8 @@ impl Responses {
             weight,
             settings,
             classes,
-            outliers: Outliers::default(),
+            // Like a client error, a missing feature can be down to the request.
+            outliers: ReleaseOutliers::new(Side::Canary, Fault::Unsuccessful),
             step: state.step,
             is_sampled_by_method: BTreeMap::new(),
         }
@@ -283,7 +285,7 @@ impl Responses {
         let missing = tally_missing(canary_samples.rows(), |sample_key| {
             !sample_key.missing_features.is_empty()
         });
-        self.outliers.record(&missing, 0.0, &context.ready.canary);
+        self.outliers.record_samples(context, &missing);
         self.step.record(&canary_samples, &interval.sides.canary);
         self.record_methods(&canary_samples, &interval.sides.canary);
     }

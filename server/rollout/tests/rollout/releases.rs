@@ -10,7 +10,6 @@ use trimtab_load::load::Load;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::summary::median;
 use trimtab_load::table::{Row, Sums};
-use trimtab_proto::COUNTED_INSTANCES_MAX;
 use trimtab_proto::requests::Status;
 use trimtab_registry::instance::Instance;
 use trimtab_registry::rollout::{Plan, State};
@@ -174,13 +173,6 @@ impl Service<'_> {
                 &format!("GET /m{}", request.method),
                 Row { status, set, sums },
             );
-        }
-        if 2 * case.instances > COUNTED_INSTANCES_MAX {
-            // With this many instances, callers only report per-instance counts for failed
-            // requests.
-            for own in load.instances.values_mut().flat_map(BTreeMap::values_mut) {
-                *own = Load::from_status(Status::ERROR, own.errors);
-            }
         }
         for (is_canary, open) in &self.open {
             let group = instances[usize::from(*is_canary)][0].group().clone();

@@ -132,7 +132,7 @@ impl Run {
             );
             poll
         };
-        history.record(Timestamp::UNIX_EPOCH, &poll(&sum));
+        history.record(Timestamp::UNIX_EPOCH, &poll(&sum), &log.registry);
         while log.now_ms < 1_000 * seconds {
             let minute = (log.now_ms as f64 / 1e3 - seconds as f64) / 60.0;
             let load = requests(
@@ -144,7 +144,7 @@ impl Run {
             );
             sum = sum.merge(load.groups.values().sum());
             log.now_ms += INTERVAL_MS;
-            history.record(log.now(), &poll(&sum));
+            history.record(log.now(), &poll(&sum), &log.registry);
         }
         if let Some(target) = first_shift {
             log.shift("s", target);

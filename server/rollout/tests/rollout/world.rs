@@ -151,7 +151,8 @@ impl World {
     pub(crate) fn record(&mut self, seconds: u32) {
         for _ in 0..seconds / 5 {
             self.run(5);
-            self.history.record(self.log.now(), &self.poll());
+            self.history
+                .record(self.log.now(), &self.poll(), &self.log.registry);
         }
     }
 

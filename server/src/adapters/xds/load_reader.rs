@@ -19,8 +19,8 @@ pub(super) enum LoadReader {
     Grpc,
     /// Envoy counts an attempt as an error if it gets a 5xx status or no response.
     Envoy,
-    /// Ignores request and error counts, because this Envoy already exports them over OTLP.
-    InFlightOnly,
+    /// This Envoy exports its request and error counts over OTLP, so only use what those lack.
+    Supplement,
 }
 
 impl LoadReader {
@@ -28,7 +28,7 @@ impl LoadReader {
         match (client.is_envoy(), client.edge.exports_requests) {
             (false, _) => LoadReader::Grpc,
             (true, false) => LoadReader::Envoy,
-            (true, true) => LoadReader::InFlightOnly,
+            (true, true) => LoadReader::Supplement,
         }
     }
 
@@ -40,7 +40,7 @@ impl LoadReader {
         let mut report = Report::default();
         for cluster in clusters {
             let find = |region: &str| Target::find(&cluster.cluster_name, region, &latest);
-            if self != LoadReader::InFlightOnly
+            if self != LoadReader::Supplement
                 && cluster.total_dropped_requests > 0
                 && let Some(target) = find("")
             {
@@ -55,6 +55,13 @@ impl LoadReader {
                 if let Some(target) = find(region) {
                     report.add_requests(&target, sub_zone, self.load(stats));
                     report.add_in_flight(&target, stats.total_requests_in_progress);
+                    if self == LoadReader::Supplement && !target.exports_all_instance_requests() {
+                        let answered = Load {
+                            requests: stats.total_successful_requests,
+                            ..Load::default()
+                        };
+                        report.add_to_instance(&target, sub_zone, answered);
+                    }
                 }
             }
         }
@@ -70,7 +77,7 @@ impl LoadReader {
             last_request_age: (requests > 0).then_some(Duration::ZERO),
             ..Load::default()
         };
-        if self == LoadReader::InFlightOnly {
+        if self == LoadReader::Supplement {
             return activity;
         }
 

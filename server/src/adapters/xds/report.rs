@@ -9,7 +9,6 @@ use trimtab_load::dependencies::Requests;
 use trimtab_load::load::{Load, TargetGroup};
 use trimtab_load::samples::SampleKey;
 use trimtab_load::table::Row;
-use trimtab_proto::COUNTED_INSTANCES_MAX;
 use trimtab_proto::requests::Status;
 use trimtab_registry::name::{GroupName, ServiceName};
 
@@ -36,13 +35,6 @@ pub(super) struct Target {
     routed_group: Option<GroupName>,
     /// The group that actually served the traffic. Differs from `routed_group` after a fallback.
     pub(super) group: GroupName,
-}
-
-/// How to record one instance's load.
-struct InstanceTarget {
-    subject: Subject,
-    /// Whether to count all of the instance's requests, rather than only unsuccessful ones.
-    counts_successes: bool,
 }
 
 impl Target {
@@ -77,23 +69,26 @@ impl Target {
     }
 
     /// Looks up the instance named by `sub_zone`, which must belong to this group.
-    fn instance(&self, sub_zone: &str) -> Option<InstanceTarget> {
+    fn instance(&self, sub_zone: &str) -> Option<Subject> {
         let view = &self.latest.present()?.view;
         let id = names::instance(sub_zone)?;
         if *view.instances.get(&id)?.group() != self.group {
             return None;
         }
 
-        let is_split = view.effective_route().weights.only().is_none();
-        let subject = Subject {
+        Some(Subject {
             instance: Some(id),
             ..self.subject(Some(self.group.clone()))
-        };
-        let counts_successes = is_split && view.instances.len() <= COUNTED_INSTANCES_MAX;
-        Some(InstanceTarget {
-            subject,
-            counts_successes,
         })
+    }
+
+    /// Returns whether an Envoy's OTLP exports cover every request to each instance.
+    ///
+    /// To save CPU, they normally skip successes, so the load report (LRS) has to count those.
+    pub(super) fn exports_all_instance_requests(&self) -> bool {
+        self.latest
+            .present()
+            .is_some_and(|present| present.view.effective_route().weights.only().is_none())
     }
 
     fn subject(&self, called: TargetGroup) -> Subject {
@@ -114,18 +109,11 @@ impl Report {
     /// Adds requests to the totals of the instance named by `sub_zone`, if any. Leaves the group's
     /// totals unchanged.
     pub(super) fn add_to_instance(&mut self, target: &Target, sub_zone: &str, load: Load) {
-        if let Some(InstanceTarget {
-            subject,
-            counts_successes,
-        }) = target.instance(sub_zone)
-        {
+        if let Some(subject) = target.instance(sub_zone) {
             let instance_load = Load {
-                requests: if counts_successes {
-                    load.requests
-                } else {
-                    load.faults()
-                },
+                requests: load.requests,
                 errors: load.errors,
+                ambiguous_errors: load.ambiguous_errors,
                 client_errors: load.client_errors,
                 redirects: load.redirects,
                 ..Load::default()
@@ -151,14 +139,14 @@ impl Report {
         sub_zone: &str,
         total: Duration,
     ) {
-        if let Some(instance) = target.instance(sub_zone)
-            && instance.counts_successes
+        if let Some(subject) = target.instance(sub_zone)
+            && target.exports_all_instance_requests()
         {
             let load = Load {
                 latency_total: total,
                 ..Load::default()
             };
-            self.add(instance.subject, load);
+            self.add(subject, load);
         }
     }
 

@@ -43,6 +43,7 @@ static GROUP_LOAD: Shape = Shape {
     field_bytes: 48,
     nested: &[
         (12, &METHOD_LOAD), // methods
+        (17, &FLAT),        // instances
     ],
 };
 

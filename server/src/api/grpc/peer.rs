@@ -1,6 +1,7 @@
 //! `trimtab.internal.v1.Peer`: requests from other replicas.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
@@ -71,7 +72,8 @@ impl PeerService {
                 let load = if request.all_dependencies {
                     reports.all_dependencies(now)
                 } else if request.all_groups {
-                    reports.active_groups(now)
+                    reports
+                        .active_groups(now, Duration::from_millis(request.instance_window_millis))
                 } else {
                     reports.totals(now, &services, request.table())
                 };

@@ -20,8 +20,8 @@ use trimtab_load::dependencies::Source;
 use trimtab_load::load::parse_target_group;
 use trimtab_proto::REPORTED_INSTANCES_MAX;
 use trimtab_proto::v1::{
-    Absent, GroupLoad, Hello, InstanceErrors, LoadReports, Subscribe, Unchanged, WatchRequest,
-    WatchResponse, Welcome, watch_request, watch_response,
+    Absent, GroupLoad, Hello, LoadReports, Subscribe, Unchanged, WatchRequest, WatchResponse,
+    Welcome, watch_request, watch_response,
 };
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::printable::sanitize_client_name;
@@ -338,9 +338,6 @@ impl WatchStream {
         for group_load in &reports.loads {
             self.add_group_load(&mut validated, group_load)?;
         }
-        for errors in reports.instance_errors.iter().take(REPORTED_INSTANCES_MAX) {
-            self.add_instance_errors(&mut validated, errors)?;
-        }
 
         let identity = self.client.identity().map(Identity::as_str);
         self.reports.record_dependencies(
@@ -359,7 +356,7 @@ impl WatchStream {
     /// Adds one group's load to `validated`.
     ///
     /// The load only counts if the group exists and the stream subscribes to its service, so that a
-    /// caller can't exhaust memory with made-up names.
+    /// caller can't exhaust memory with made-up names. The same goes for each of its instances.
     fn add_group_load(
         &self,
         validated: &mut ValidatedReport,
@@ -377,6 +374,18 @@ impl WatchStream {
         {
             let load = reports::convert::load(group_load).map_err(from_invalid)?;
             let subject = Subject::new(&present.view, group.clone()).by_rule(group_load.by_rule);
+            for reported in group_load.instances.iter().take(REPORTED_INSTANCES_MAX) {
+                let id = InstanceId::parse(&reported.instance_id).map_err(from_invalid)?;
+                let instance = present.view.instances.get(&id);
+                if instance.is_some_and(|instance| Some(instance.group()) == group.as_ref()) {
+                    let subject = Subject {
+                        instance: Some(id),
+                        ..subject.clone()
+                    };
+                    let load = reports::convert::instance_load(reported);
+                    validated.loads.push((subject, load.into()));
+                }
+            }
             validated.loads.push((subject, load));
             requests_in_flight = group_load.in_flight;
         }
@@ -388,32 +397,6 @@ impl WatchStream {
             validated
                 .in_flight
                 .push(((service, group), requests_in_flight));
-        }
-        Ok(())
-    }
-
-    /// Adds one instance's errors to `validated`, if the instance exists and the stream subscribes
-    /// to its service.
-    fn add_instance_errors(
-        &self,
-        validated: &mut ValidatedReport,
-        errors: &InstanceErrors,
-    ) -> Result<(), Status> {
-        let service = ServiceName::parse(&errors.service).map_err(from_invalid)?;
-        let id = InstanceId::parse(&errors.instance_id).map_err(from_invalid)?;
-        let latest = self.views.latest(&service);
-
-        if self.services.contains_key(&service)
-            && let Some(present) = latest.present()
-            && let Some(instance) = present.view.instances.get(&id)
-        {
-            let group = instance.group().clone();
-            let subject = Subject {
-                instance: Some(id),
-                ..Subject::new(&present.view, Some(group)).by_rule(errors.by_rule)
-            };
-            let load = reports::convert::instance_load(errors);
-            validated.loads.push((subject, load.into()));
         }
         Ok(())
     }

@@ -23,12 +23,11 @@ pub(crate) fn time_in_flight(requests: u64) -> Duration {
 }
 
 /// Converts a per-instance report entry.
-pub(crate) fn instance_load(reported: &v1::InstanceErrors) -> Load {
+pub(crate) fn instance_load(reported: &v1::InstanceLoad) -> Load {
     Load {
-        requests: reported
-            .requests
-            .max(reported.errors.saturating_add(reported.client_errors)),
+        requests: reported.requests,
         errors: reported.errors,
+        ambiguous_errors: reported.overloaded.min(reported.errors),
         client_errors: reported.client_errors,
         redirects: reported.redirects,
         latency_total: Duration::from_micros(reported.latency_micros),

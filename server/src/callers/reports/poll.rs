@@ -8,49 +8,59 @@ use trimtab_proto::internal::v1::{LoadRequest, LoadResponse, TablePeriod};
 use trimtab_registry::name::ServiceName;
 
 use crate::callers::Callers;
+use crate::callers::reports::report_limit::REPORT_INTERVAL;
 
 impl Callers {
-    /// Collects cluster-wide totals for `services`.
-    ///
-    /// If `services` is `None`, collects totals for every group with recent traffic and also
-    /// refreshes the peers' hang limits. `timeout` applies to each peer request.
+    /// Collects cluster-wide totals for `services`. `timeout` applies to each peer request.
     pub(crate) async fn poll_load(
         &self,
-        services: Option<&[ServiceName]>,
+        services: &[ServiceName],
         table: TablePeriod,
         timeout: Duration,
     ) -> Poll {
-        let pages: Vec<&[ServiceName]> = match services {
-            Some(services) => services.chunks(SERVICES_PER_PAGE_MAX as usize).collect(),
-            None => vec![&[]],
-        };
-
         let mut poll = Poll::default();
-        for page in pages {
+        for page in services.chunks(SERVICES_PER_PAGE_MAX as usize) {
             let now = self.cluster.started.elapsed();
-            let local = match services {
-                Some(_) => self.reports.totals(now, page, table),
-                None => self.reports.active_groups(now),
-            };
-            poll.record(self.cluster.id, Some(local));
+            poll.record(self.cluster.id, Some(self.reports.totals(now, page, table)));
 
             let request = LoadRequest {
                 services: page.iter().map(ToString::to_string).collect(),
-                all_groups: services.is_none(),
                 table: table.into(),
-                all_dependencies: false,
+                ..LoadRequest::default()
             };
-            let responses = self.cluster.peers.query_all(timeout, &request).await;
-
-            if services.is_none() {
-                let responded = responses.iter().flat_map(|(_, response)| response);
-                let limits = responded.flat_map(|response| &response.hang_limits);
-                self.reports.hang_limits.lock().set_peer_limits(limits);
-            }
-            for (replica, response) in responses {
+            for (replica, response) in self.cluster.peers.query_all(timeout, &request).await {
                 poll.record(replica, response);
             }
         }
+        poll
+    }
+
+    /// Collects totals for every group with recent traffic, `period` after the previous call.
+    ///
+    /// This is also how a replica learns its peers' hang limits, and where they have seen faults.
+    pub(crate) async fn poll_active_groups(&self, period: Duration, timeout: Duration) -> Poll {
+        let now = self.cluster.started.elapsed();
+        let instance_window = period + REPORT_INTERVAL;
+        let mut poll = Poll::default();
+        let local = self.reports.active_groups(now, instance_window);
+        poll.record(self.cluster.id, Some(local));
+
+        let request = LoadRequest {
+            all_groups: true,
+            instance_window_millis: instance_window.as_millis() as u64,
+            ..LoadRequest::default()
+        };
+        let responses = self.cluster.peers.query_all(timeout, &request).await;
+
+        let responded = responses.iter().flat_map(|(_, response)| response);
+        let limits = responded.flat_map(|response| &response.hang_limits);
+        self.reports.hang_limits.lock().set_peer_limits(limits);
+
+        for (replica, response) in responses {
+            poll.record(replica, response);
+        }
+        self.reports
+            .record_peer_faults(now, poll.services_with_instance_faults());
         poll
     }
 

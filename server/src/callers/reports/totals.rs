@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use trimtab_load::dependencies::{Dependencies, Requests, Selection, Source};
-use trimtab_load::load::{Load, TargetGroup};
+use trimtab_load::load::{LOAD_WINDOW, Load, TargetGroup};
 use trimtab_load::methods::Methods;
 use trimtab_load::samples::Samples;
 use trimtab_load::table::Table;
 use trimtab_load::totals::Series;
-use trimtab_proto::COUNTED_INSTANCES_MAX;
 use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, ServiceLoadTotals, TablePeriod};
 use trimtab_proto::latency::Latencies;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
@@ -23,9 +22,10 @@ use trimtab_registry::view::ServiceView;
 
 use crate::callers::reports::drained_groups::DrainedGroups;
 use crate::callers::reports::hang_limits::HangLimits;
+use crate::callers::reports::instance_totals::InstanceTotals;
 
-/// Each service tracks at most this many instances, and at most this many caller identities.
-const TRACKED_ENTRIES_MAX: usize = COUNTED_INSTANCES_MAX;
+/// Each service tracks at most this many caller identities.
+const TRACKED_ENTRIES_MAX: usize = 64;
 
 /// This replica's request totals.
 #[derive(Debug)]
@@ -72,9 +72,7 @@ struct ServiceTotals {
 #[derive(Debug, Default)]
 struct Totals {
     groups: HashMap<TargetGroup, Series>,
-    /// Per-instance totals. These may be incomplete, because callers aren't required to attribute
-    /// successful requests to an instance.
-    instances: HashMap<(TargetGroup, InstanceId), Series>,
+    instances: InstanceTotals,
     /// Per-identity totals, excluding latencies. Tracking starts at an identity's first failure.
     identities: HashMap<String, HashMap<TargetGroup, Series>>,
     /// Totals that a rollout scraped from instance metrics. Only populated on the leader.
@@ -172,7 +170,7 @@ impl Reports {
             };
 
             if let Some(instance) = subject.instance {
-                totals.add_to_instance(now, (subject.called, instance), &load);
+                totals.instances.add(now, (subject.called, instance), &load);
                 continue;
             }
             if let Some(identity) = identity {
@@ -233,6 +231,21 @@ impl Reports {
             .entry(Some(group))
             .or_default()
             .add(now, load);
+    }
+
+    /// Records that other replicas have seen faults on these services' instances, so that this
+    /// replica's responses include the rest of those instances' traffic.
+    pub(crate) fn record_peer_faults<'a>(
+        &self,
+        now: Duration,
+        names: impl Iterator<Item = &'a str>,
+    ) {
+        for name in names.flat_map(ServiceName::parse) {
+            if let Some(service) = self.services.lock().get_mut(&name) {
+                service.by_weight.instances.record_fault(now);
+                service.by_name.instances.record_fault(now);
+            }
+        }
     }
 
     fn is_drained(&self, now: Duration, subject: &Subject) -> bool {
@@ -313,16 +326,21 @@ impl Reports {
         }
     }
 
-    /// Returns totals for every recently active group, with per-instance totals for groups that had
-    /// failures.
-    pub fn active_groups(&self, now: Duration) -> LoadResponse {
+    /// Returns totals for every recently active group, and for the instances of services that had
+    /// faults.
+    ///
+    /// A reader takes an instance's first traffic from the last `instance_window`. That should
+    /// match its polling period, or earlier successes would dilute the instance's first faults.
+    pub fn active_groups(&self, now: Duration, instance_window: Duration) -> LoadResponse {
         let names: Vec<ServiceName> = self.services.lock().keys().cloned().collect();
         let mut response = self.response(&names, |totals| {
             let groups = totals.groups.iter();
             let active = groups.filter(|(_, series)| series.is_active(now));
+            let has_faults = totals.instances.has_recent_fault(now);
+            let instances = has_faults.then(|| totals.instances.messages(now, instance_window));
             active
                 .map(|(called, series)| group_message(now, called, series))
-                .chain(totals.instances_of_faulty_groups(now))
+                .chain(instances.into_iter().flatten())
                 .chain(totals.scraped_messages(now))
                 .collect()
         });
@@ -386,18 +404,9 @@ impl Totals {
             groups.retain(|called, _| keep(called));
             !groups.is_empty()
         });
-        self.instances.retain(|(called, _), _| keep(called));
+        self.instances.retain_groups(&keep);
         self.groups.retain(|called, _| keep(called));
         self.scraped.retain(|called, _| keep(called));
-    }
-
-    fn add_to_instance(&mut self, now: Duration, instance: (TargetGroup, InstanceId), load: &Load) {
-        if !self.instances.contains_key(&instance) {
-            evict_if_full(&mut self.instances, |series| {
-                (series.recent_errors(now), series.recent_requests(now))
-            });
-        }
-        self.instances.entry(instance).or_default().add(now, load);
     }
 
     fn add_to_identity(
@@ -430,13 +439,9 @@ impl Totals {
         let message =
             move |(called, series): (&TargetGroup, &Series)| group_message(now, called, series);
 
-        let instances = self
-            .instances
-            .iter()
-            .map(move |((called, id), series)| LoadTotals {
-                instance_id: id.to_string(),
-                ..message((called, series))
-            });
+        // Rollouts also compare the latencies of healthy instances.
+        let needs_instances = table == TablePeriod::Total || self.instances.has_recent_fault(now);
+        let instances = needs_instances.then(|| self.instances.messages(now, LOAD_WINDOW));
 
         let identities = self.identities.iter().flat_map(move |(identity, groups)| {
             groups.iter().map(move |group| LoadTotals {
@@ -454,24 +459,9 @@ impl Totals {
             ..message((called, series))
         });
         groups
-            .chain(instances)
+            .chain(instances.into_iter().flatten())
             .chain(identities)
             .chain(self.scraped_messages(now))
-    }
-
-    /// Returns totals for active instances in groups with recent failures. Alarms use them to
-    /// distinguish a bad instance from a bad release.
-    fn instances_of_faulty_groups(&self, now: Duration) -> impl Iterator<Item = LoadTotals> {
-        self.instances
-            .iter()
-            .filter(move |((called, _), series)| {
-                let group = self.groups.get(called);
-                series.is_active(now) && group.is_some_and(|group| group.has_recent_fault(now))
-            })
-            .map(move |((called, id), series)| LoadTotals {
-                instance_id: id.to_string(),
-                ..group_message(now, called, series)
-            })
     }
 
     fn scraped_messages(&self, now: Duration) -> impl Iterator<Item = LoadTotals> {

@@ -38,7 +38,9 @@ pub(crate) fn from_finding(service: &ServiceName, finding: Finding) -> Alarm {
         ..alarm(alarm_kind(finding.subject.kind()), message)
     };
 
-    if let Subject::Instance(_, id, _) = &finding.subject {
+    if finding.is_secondary {
+        raised.advice = "It doesn't explain the service's other errors, so start there".to_owned();
+    } else if let Subject::Instance(_, id, _) = &finding.subject {
         raised.advice = "The other instances are healthier, so drain this one".to_owned();
         raised.action = action(Verb::Drain, service, id.as_str());
     } else if let Some(suspect) = &finding.suspect {

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use trimtab_load::outliers::Outlier;
+use trimtab_load::rate::Fault;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::CallerAck;
 use trimtab_proto::requests::Outcome;
@@ -39,9 +41,11 @@ pub(in crate::monitor) fn add(
         }
     }
 
+    // Whether the route has settled only matters for latency.
+    let outliers = details.requests.evidence(view, load, false).outliers();
     let instances = view.instances.iter();
     description.instances = instances
-        .map(|instance| describe_instance(instance, load))
+        .map(|instance| describe_instance(instance, load, &outliers))
         .collect();
     description.drained.clone_from(&details.stored.drained);
 
@@ -92,9 +96,24 @@ fn third_party_caller(caller: &CallerAck, part_of: String) -> ThirdPartyCaller {
     }
 }
 
-fn describe_instance(instance: &Instance, load: &ServiceLoad) -> InstanceDetail {
+/// Returns an instance's recent errors. Callers send an outlier hardly any traffic, so its count
+/// goes back as far as its alarm's does.
+fn recent_errors(instance: &Instance, load: &ServiceLoad, outliers: &[Outlier]) -> u64 {
     let group_instances = load.instances.get(instance.group());
-    let faults = group_instances.and_then(|instances| instances.get(instance.id()));
+    let recent = group_instances.and_then(|instances| instances.get(instance.id()));
+    let outlier = outliers
+        .iter()
+        .find(|outlier| outlier.id == *instance.id() && outlier.fault == Fault::Failure);
+
+    let since_onset = outlier.map_or(0, |outlier| outlier.counts.instance.faults);
+    since_onset.max(recent.map_or(0, |recent| recent.errors))
+}
+
+fn describe_instance(
+    instance: &Instance,
+    load: &ServiceLoad,
+    outliers: &[Outlier],
+) -> InstanceDetail {
     let has_lease = instance.origin().is_none();
     let ttl = Duration::from_millis(instance.ttl().as_millis());
     let not_ready = instance.not_ready.as_deref();
@@ -110,7 +129,7 @@ fn describe_instance(instance: &Instance, load: &ServiceLoad) -> InstanceDetail 
     InstanceDetail {
         not_ready_reason: reason.to_owned(),
         not_ready_since: not_ready.map(|not_ready| convert::timestamp(not_ready.since)),
-        errors: faults.map_or(0, |faults| faults.errors),
+        errors: recent_errors(instance, load, outliers),
         instance: Some(convert::instance(instance)),
         lease: if has_lease { instance.lease.0 } else { 0 },
         ttl: has_lease.then(|| convert::duration(ttl)),

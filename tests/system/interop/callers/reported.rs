@@ -38,6 +38,7 @@ impl LoadReports {
             cluster_id: id.expect("the id of the cluster").get_ref().cluster_id,
             query: Some(Query::Load(LoadRequest {
                 all_dependencies: false,
+                instance_window_millis: 0,
                 services: vec![service.to_owned()],
                 all_groups: false,
                 table: TablePeriod::Total.into(),

@@ -92,37 +92,16 @@ fn take_reports<'a>(
     includes_idle: bool,
 ) -> Vec<wire::LoadReports> {
     let mut loads = Vec::new();
-    let mut instance_errors = Vec::new();
     for service_loads in services {
-        let service = service_loads.service();
         for report in service_loads.report(now, includes_idle) {
-            let instances = report.counts.instances.iter();
-            instance_errors.extend(instances.map(|(id, counts)| wire::InstanceErrors {
-                service: service.to_string(),
-                instance_id: id.to_string(),
-                requests: counts.requests,
-                errors: counts.errors.failed,
-                client_errors: counts.errors.client,
-                redirects: counts.errors.redirects,
-                latency_micros: counts.latency_total.as_micros() as u64,
-                by_rule: report.by_rule,
-            }));
-            loads.push(load_to_wire(service, report));
+            loads.push(load_to_wire(service_loads.service(), report));
         }
     }
-
-    // Reports can only list so many instances, so keep those with the most errors.
-    instance_errors.sort_by_key(|instance| Reverse((instance.errors, instance.client_errors)));
-    instance_errors.truncate(REPORTED_INSTANCES_MAX);
-
-    split_into_messages(loads, instance_errors)
+    split_into_messages(loads)
 }
 
-/// Splits `loads` into size-limited messages, attaching `instance_errors` to the first.
-fn split_into_messages(
-    loads: Vec<wire::GroupLoad>,
-    mut instance_errors: Vec<wire::InstanceErrors>,
-) -> Vec<wire::LoadReports> {
+/// Splits `loads` into size-limited messages.
+fn split_into_messages(loads: Vec<wire::GroupLoad>) -> Vec<wire::LoadReports> {
     let mut reports: Vec<wire::LoadReports> = Vec::new();
     let mut bytes = 0;
     for load in loads {
@@ -132,11 +111,7 @@ fn split_into_messages(
                 last.loads.push(load)
             }
             _ => {
-                let instance_errors = std::mem::take(&mut instance_errors);
-                reports.push(wire::LoadReports {
-                    loads: vec![load],
-                    instance_errors,
-                });
+                reports.push(wire::LoadReports { loads: vec![load] });
                 bytes = 0;
             }
         }
@@ -168,12 +143,27 @@ pub(super) fn in_flight_report(watched: &WatchedService) -> Option<Request> {
         })
         .collect();
 
-    (!loads.is_empty()).then(|| {
-        Request::LoadReports(wire::LoadReports {
-            loads,
-            ..wire::LoadReports::default()
+    (!loads.is_empty()).then(|| Request::LoadReports(wire::LoadReports { loads }))
+}
+
+fn instances_to_wire(report: &GroupReport) -> Vec<wire::InstanceLoad> {
+    let instances = report.counts.instances.iter();
+    let mut instances: Vec<_> = instances
+        .map(|(id, counts)| wire::InstanceLoad {
+            instance_id: id.to_string(),
+            requests: counts.requests,
+            errors: counts.errors.failed,
+            overloaded: counts.overloaded,
+            client_errors: counts.errors.client,
+            redirects: counts.errors.redirects,
+            latency_micros: counts.latency_total.as_micros() as u64,
         })
-    })
+        .collect();
+
+    // Reports can only list so many instances, so keep those with the most errors.
+    instances.sort_by_key(|instance| Reverse((instance.errors, instance.client_errors)));
+    instances.truncate(REPORTED_INSTANCES_MAX);
+    instances
 }
 
 fn load_to_wire(service: &str, report: GroupReport) -> wire::GroupLoad {
@@ -181,6 +171,7 @@ fn load_to_wire(service: &str, report: GroupReport) -> wire::GroupLoad {
     wire::GroupLoad {
         service: service.to_owned(),
         group: report.group.to_string(),
+        instances: instances_to_wire(&report),
         requests: counts.requests,
         errors: counts.errors.failed,
         client_errors: counts.errors.client,

@@ -6,6 +6,7 @@ use trimtab_proto::requests::method;
 use super::{Counts, StoredState};
 use crate::assessment::{Assessment, Classification, Context};
 use crate::finding::{Errors, Finding, MethodError, Rates};
+use crate::statistics::tally::Tally;
 
 /// Requests that an outlier's peers must have served before they can be considered healthy.
 const PEER_REQUESTS_MIN: f64 = 30.0;
@@ -100,25 +101,13 @@ impl Counts {
         (!most_common.is_empty()).then(|| Errors::MostFrequent(most_common).into())
     }
 
-    /// Reports a canary instance that is a confirmed outlier.
+    /// Reports a canary instance that is an outlier.
     pub(super) fn report_faulty_instance(&self, context: &Context<'_>) -> Option<Assessment> {
-        let (id, comparison) = self.outliers.canary.confirmed().next()?;
-        let instance = context
-            .ready
-            .canary
-            .iter()
-            .find(|instance| instance.id() == id)?;
-
-        let finding = Errors::InInstance {
-            fault: self.fault,
-            instance: id.clone(),
-            zone: instance.zone().as_str().to_owned(),
-            instance_rate: comparison.instance.mean()?,
-            peer_rate: comparison.peers.mean()?,
-        };
+        let (id, comparison) = self.outliers.canary.first()?;
+        let finding = self.outliers.canary.finding(context)?;
         let mut assessment = Assessment::new(Classification::Suspected, finding);
 
-        let peers = comparison.peers;
+        let peers = Tally::from(comparison.peers);
         let tolerated_faults = self.state.all.step.threshold().unwrap_or(0.0) * peers.requests;
         // Only suggest a drain if the other instances have enough traffic and look healthy.
         if peers.requests >= PEER_REQUESTS_MIN

@@ -90,7 +90,7 @@ impl Responses {
 
     /// Reports a canary instance that omits features significantly more often than its peers.
     pub(super) fn report_faulty_instance(&self) -> Option<Assessment> {
-        let (id, comparison) = self.outliers.confirmed().next()?;
+        let (id, comparison) = self.outliers.first()?;
         let ranked = self.ranked_features().into_iter();
         let worst_feature =
             ranked.max_by(|a, b| a.count.step.excess().total_cmp(&b.count.step.excess()))?;
@@ -99,8 +99,8 @@ impl Responses {
             instance: id.clone(),
             method: worst_feature.method.to_owned(),
             feature: worst_feature.name.to_owned(),
-            instance_rate: comparison.instance.mean()?,
-            peer_rate: comparison.peers.mean()?,
+            instance_rate: comparison.instance.fraction(),
+            peer_rate: comparison.peers.fraction(),
         };
         let mut assessment = Assessment::new(Classification::Suspected, finding);
         assessment.add_finding(Finding::SuggestDrain(id.clone()));

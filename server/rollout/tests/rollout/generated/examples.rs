@@ -59,6 +59,25 @@ fn check(service: &Service, is_correct: impl Fn(&Outcome) -> bool) {
 }
 
 #[test]
+fn release_with_an_instance_that_callers_avoid_is_held_whenever_it_breaks() {
+    // The last step, at 100%, starts after 13 minutes.
+    for minute in [0.0, 5.0, 13.1] {
+        let service = Service {
+            has_ejection: true,
+            fault: fault(
+                FaultLocation::Machine { is_canary: true },
+                errors(1.0),
+                minute,
+            ),
+            ..service(500.0)
+        };
+        check(&service, |outcome| {
+            !outcome.has_shipped() && !outcome.is_rolled_back()
+        });
+    }
+}
+
+#[test]
 fn peak_after_shipping_does_not_go_to_an_old_release_that_was_scaled_down() {
     let service = Service {
         autoscaler: Autoscaler::AfterShipping,

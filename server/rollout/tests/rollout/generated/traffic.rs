@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
-use trimtab_load::load::Load;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::table::{Row, Sums};
 use trimtab_proto::requests::Status;
@@ -242,13 +241,6 @@ impl<'a> Traffic<'a> {
                 }
             }
             self.releases[side].report(&mut load, now);
-        }
-
-        // Unless traffic is split, callers only name the instance for failed requests.
-        if at.share == 1.0 {
-            for instance in load.instances.values_mut().flat_map(BTreeMap::values_mut) {
-                *instance = Load::from_status(Status::ERROR, instance.errors);
-            }
         }
         load
     }

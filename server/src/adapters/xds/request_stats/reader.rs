@@ -156,11 +156,7 @@ fn record_histogram(report: &mut Report, key: &Key<'_>, target: &Target, timings
     if status == Status::NO_INSTANCE {
         report.add_dropped(target, requests);
     } else {
-        let load = if status.is_overload() {
-            ambiguous_load(status, requests)
-        } else {
-            load_with_status(status, requests)
-        };
+        let load = response_load(status, requests);
         let is_success = status.outcome() == Outcome::Success;
         report.add_to_group(
             target,
@@ -191,7 +187,11 @@ fn record_counter(report: &mut Report, metric: &str, key: &Key<'_>, target: &Tar
     match metric {
         "trimtab.open" => return report.add_in_flight(target, value),
         "trimtab.instance_requests" if status != Status::NO_INSTANCE => {
-            return report.add_to_instance(target, key.instance, load_with_status(status, value));
+            return report.add_to_instance(
+                target,
+                key.instance,
+                instance_load(target, status, value),
+            );
         }
         "trimtab.instance_micros" if status.outcome() == Outcome::Success => {
             return report.add_instance_latency(target, key.instance, Duration::from_micros(value));
@@ -244,6 +244,27 @@ fn record_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Targ
         .entry((host, target.service().clone()))
         .or_default();
     *sum = sum.merge(requests);
+}
+
+/// Builds an instance's load, without counting a request that the load report (LRS) also counts.
+fn instance_load(target: &Target, status: Status, requests: u64) -> Load {
+    let mut load = response_load(status, requests);
+
+    // To Envoy, any response is a success unless it's a server error.
+    let is_server_error = status.outcome() == Outcome::Failure && !status.is_overload();
+    if !is_server_error && !target.exports_all_instance_requests() {
+        load.requests = 0;
+    }
+    load
+}
+
+/// Builds the load for `requests` requests that got the same response.
+fn response_load(status: Status, requests: u64) -> Load {
+    if status.is_overload() {
+        ambiguous_load(status, requests)
+    } else {
+        load_with_status(status, requests)
+    }
 }
 
 /// Builds the load for `requests` requests with the same status.

@@ -5,6 +5,7 @@ use trimtab_load::poll::Poll;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::{MethodRequests, RequestCount};
 use trimtab_registry::replica::ReplicaId;
+use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
 
 use super::*;
@@ -204,8 +205,8 @@ fn history_includes_unrouted_and_rule_traffic_but_not_retries() {
             ],
         );
         let mut poll = Poll::default();
-        poll.record(ReplicaId(1), Some(reports.active_groups(at(second))));
-        history.record(Timestamp::from_secs(second), &poll);
+        poll.record(ReplicaId(1), Some(reports.active_groups(at(second), at(1))));
+        history.record(Timestamp::from_secs(second), &poll, &Registry::new());
     }
     let groups = history
         .for_service("catalog", Timestamp::UNIX_EPOCH)

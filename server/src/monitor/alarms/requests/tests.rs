@@ -245,22 +245,28 @@ fn with_failing_instances(failing: &[(&str, u64)], forged: &[(&str, u64)]) -> Ve
     };
     let (_, loads) = half_and_half([("v41", errors("v41")), ("v44", errors("v44"))]);
     let mut service = observed(&[("", &loads)]);
-    for (id, errors) in failing.iter().chain(forged) {
+    let served =
+        ["v41-0", "v41-1", "v41-2", "v44-0", "v44-1", "v44-2"].map(|id| (id, load(200, 0)));
+    let failed = failing.iter().map(|(id, errors)| (*id, load(0, *errors)));
+    let forged = forged
+        .iter()
+        .map(|(id, errors)| (*id, load(*errors, *errors)));
+    for (id, load) in served.into_iter().chain(failed).chain(forged) {
         let group = GroupName::parse(&id[..3]).expect("valid");
         let instances = service.instances.entry(group).or_default();
         let sum = instances
             .entry(InstanceId::parse(id).expect("valid"))
             .or_default();
-        *sum = sum.merge(load(*errors, *errors));
+        *sum = sum.merge(load);
     }
     texts(alarms_of(&catalog.view(), &service))
 }
 
 #[test]
 fn faulty_instance_is_named_and_its_release_is_not() {
-    let alarm = "instance v44-1 accounts for 200 of the 201 failed requests to v44 (last 10 s). \
-                 The other instances are healthier, so drain this one: trimtab instance drain \
-                 catalog v44-1";
+    let alarm = "instance v44-1 has an error rate of 100.0% across 200 requests, compared with 0.2% \
+                 for the rest of v44. The other instances are healthier, so drain this one: \
+                 trimtab instance drain catalog v44-1";
     let alarms = with_failing_instances(&[("v44-1", 200), ("v44-2", 1)], &[]);
     assert_eq!(
         alarms,

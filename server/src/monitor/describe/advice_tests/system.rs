@@ -389,8 +389,9 @@ impl System {
                 load.groups.insert(release.group, release_load);
             }
 
+            let service = self.registry.service(&self.services[index].name);
             self.history
-                .record(self.services[index].name.as_str(), period.clone(), &load);
+                .record(service.expect("registered"), period.clone(), &load);
             loads.push(load);
         }
         loads
