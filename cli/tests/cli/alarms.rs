@@ -77,16 +77,12 @@ fn status_identifies_failing_instance() {
         "demo", "caller", "catalog", "--name", "web", "--rate", "200",
     ];
     let _caller = start(&registry, &caller);
-
-    // The caller soon avoids b, so only a few of its requests fail.
     let status = registry.until(&["status", "catalog"], |status| {
-        status["instances"][1]["errors"].as_u64() > Some(0)
+        status["instances"][1]["errors"].as_u64() > Some(10)
     });
     assert_eq!(status["instances"][0]["errors"], 0, "{status:#}");
-    let table = wait_until("b is listed", || {
-        let table = registry.run(&["status", "catalog"]).stdout;
-        table.contains("\nb                 v41").then_some(table)
-    });
+    let table = registry.run(&["status", "catalog"]).stdout;
+    assert!(table.contains("\nb                 v41"), "{table}");
     assert!(!table.contains("\na                 v41"), "{table}");
 }
 

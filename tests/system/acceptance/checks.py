@@ -133,13 +133,11 @@ def dead_old_instance(client, fixture):
     await_rolled_back(fixture, 8 * MINUTE)
 
 
-def ship_with_faulty_instance(fixture, client, balancing):
-    """Fails one canary instance for a minute, and returns the messages that name it, by source."""
+def faulty_canary(client, fixture):
+    """Fails one canary instance for a minute. Callers eject or avoid it, which mustn't hide it."""
     fixture.serve(OLD)
     fixture.serve(NEW, instances=9)
     fixture.serve(NEW, instances=1, name="faulty")
-    # An instance that's ejected immediately produces too few errors to be identified.
-    fixture.cli(f"policy {fixture.service} --balancing {balancing} --eject-after off --no-wait")
     fixture.call(client)
     fixture.start(SHORT)
     fixture.reaches(["progressing"], 5 * MINUTE, share=50)
@@ -157,20 +155,11 @@ def ship_with_faulty_instance(fixture, client, balancing):
         time.sleep(2)
     fixture.inject("", "faulty")
     await_shipped(fixture, 10 * MINUTE)
-    return named
-
-
-def faulty_canary(client, fixture):
-    # Least loaded would avoid the instance, which hides it just as ejection does.
-    named = ship_with_faulty_instance(fixture, client, "round-robin")
     require(named, "the instance was not named")
+    if client == "crate":
+        # The instance's full share would be 300 requests.
+        require(0 < fixture.failed < 60, "the instance was not tried and then avoided")
     return "; ".join(f'{source} said "{message}"' for source, message in named.items())
-
-
-def faulty_canary_avoided(fixture):
-    ship_with_faulty_instance(fixture, "crate", "least-loaded")
-    # The instance's full share would be 300 requests.
-    require(0 < fixture.failed < 60, "the instance was not tried and then avoided")
 
 
 def kills(fixture):
@@ -410,7 +399,6 @@ CHECKS = {
     **{f"3-{client}": partial(fails_2_percent, client) for client in ("crate", "grpcio", "envoy")},
     "4-slower": slower,
     "5-queues": queues,
-    "6-faulty-canary-avoided": faulty_canary_avoided,
     "7-kills": kills,
     "8-manual-rollback": manual_rollback,
     "9-broken-rollback-target": broken_rollback_target,
