@@ -239,14 +239,12 @@ struct ExpectedRevision {
 impl RecordArgs {
     /// Builds the options for one change, with a fresh random request ID.
     pub(crate) fn options(&self) -> ChangeOptions {
-        ChangeOptions {
-            actor: self.author.actor(),
-            reason: self.author.reason.clone(),
-            dry_run: self.dry_run,
-            force: false,
-            redeploy: false,
-            request_id: Some(format!("{:032x}", rand::random::<u128>())),
-        }
+        let mut options = ChangeOptions::default();
+        options.actor = self.author.actor();
+        options.reason = self.author.reason.clone();
+        options.dry_run = self.dry_run;
+        options.request_id = Some(format!("{:032x}", rand::random::<u128>()));
+        options
     }
 }
 
@@ -262,21 +260,18 @@ impl RequestIdArgs {
     }
 
     /// Overrides the request ID in `options` if `--request-id` was given.
-    pub(crate) fn apply(&self, options: ChangeOptions) -> ChangeOptions {
-        ChangeOptions {
-            request_id: self.request_id.clone().or(options.request_id),
-            ..options
-        }
+    pub(crate) fn apply(&self, mut options: ChangeOptions) -> ChangeOptions {
+        options.request_id = self.request_id.clone().or(options.request_id);
+        options
     }
 }
 
 impl ChangeArgs {
     /// Builds the options for one change, including its actor and request ID.
     pub(crate) fn options(&self) -> ChangeOptions {
-        ChangeOptions {
-            force: self.force,
-            ..self.request_id.apply(self.record.options())
-        }
+        let mut options = self.request_id.apply(self.record.options());
+        options.force = self.force;
+        options
     }
 
     /// Returns whether to wait for acks.

@@ -174,10 +174,8 @@ pub(crate) async fn shift(
 ) -> Result<(), CliError> {
     let services: Vec<String> = shifts.iter().map(|shift| shift.service.clone()).collect();
     let send = async |options: &ChangeOptions| {
-        let options = ChangeOptions {
-            redeploy,
-            ..options.clone()
-        };
+        let mut options = options.clone();
+        options.redeploy = redeploy;
         context.admin.shift(shifts, &options).await
     };
     submit_route_change(context, args, &services, send).await
@@ -196,18 +194,14 @@ pub(crate) async fn edit(
     let expected = args.expected_revision(service)?;
 
     let send = async |options: &ChangeOptions| {
-        let options = ChangeOptions {
-            redeploy,
-            ..options.clone()
-        };
+        let mut options = options.clone();
+        options.redeploy = redeploy;
 
         let mut attempts = 1;
         loop {
             let current = context.admin.route(service).await?;
-            let shift = ServiceShift {
-                expected_route_revision: Some(expected.unwrap_or(current.route_revision)),
-                ..plan(current.route())
-            };
+            let mut shift = plan(current.route());
+            shift.expected_route_revision = Some(expected.unwrap_or(current.route_revision));
             shift.check_preserves(&current)?;
 
             match context.admin.shift(&[shift], &options).await {

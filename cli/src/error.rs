@@ -248,7 +248,6 @@ pub(crate) fn no_quorum_message(error: &Error) -> Option<String> {
         return None;
     };
     let attempt = errors
-        .0
         .iter()
         .find(|attempt| attempt.reason == Some(Reason::NoQuorum))?;
     Some(format!("nothing was changed: {}", attempt.error))
@@ -274,7 +273,6 @@ fn connection_hint(error: &Error) -> Option<&'static str> {
     match error {
         Error::Unauthenticated { errors, .. } => {
             let needs_tls = errors
-                .0
                 .iter()
                 .any(|failure| failure.reason == Some(Reason::TlsRequired));
             if needs_tls {

@@ -364,11 +364,14 @@ impl BalancerBuilder {
         };
 
         if let ViewState::Absent { revision, .. } = state {
-            return Err(Error::NotFound(format!(
-                "service {:?} is not registered as of revision {revision}; use connect_lazy if \
+            return Err(Error::NotFound(
+                format!(
+                    "service {:?} is not registered as of revision {revision}; use connect_lazy if \
                  it may start later",
-                self.service
-            )));
+                    self.service
+                )
+                .into(),
+            ));
         }
 
         channel.wait_for_first_picker().await;

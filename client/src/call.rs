@@ -55,10 +55,15 @@ pub(crate) mod status_details;
 /// request.extensions_mut().insert(trimtab_client::Idempotent);
 /// ```
 #[derive(Debug, Clone, Copy)]
+#[allow(
+    clippy::exhaustive_structs,
+    reason = "applications construct this marker"
+)]
 pub struct Idempotent;
 
 /// An extension on every response that identifies the instance that served it.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PickInfo {
     /// The group (release) that the instance belongs to.
     pub group: Arc<str>,

@@ -17,7 +17,7 @@ pub enum Error {
 
     /// The service, instance or revision does not exist.
     #[error("{0}")]
-    NotFound(String),
+    NotFound(Rejection),
 
     /// A safety check rejected the change, so it wasn't applied.
     #[error("{0}")]
@@ -35,16 +35,17 @@ pub enum Error {
     ///
     /// The message identifies the conflicting request.
     #[error("{0}")]
-    Conflict(String),
+    Conflict(Rejection),
 
     /// This client's role doesn't permit the request, so it wasn't applied.
     ///
     /// The message includes the client's identity.
     #[error("{0}")]
-    PermissionDenied(String),
+    PermissionDenied(Rejection),
 
     /// TLS authentication with the registry failed, so the request wasn't sent.
     #[error("TLS authentication with the registry failed, so {request} was not sent{errors}")]
+    #[non_exhaustive]
     Unauthenticated {
         /// The RPC name.
         request: &'static str,
@@ -56,6 +57,7 @@ pub enum Error {
     #[error(
         "the registry is unavailable: {request} failed on every replica within {after:.1?}{errors}"
     )]
+    #[non_exhaustive]
     Unavailable {
         /// The RPC name.
         request: &'static str,
@@ -68,6 +70,7 @@ pub enum Error {
     /// The response was lost, so the request may or may not have been applied. Check the current
     /// state before retrying.
     #[error("the outcome of {request} is unknown: {reason}")]
+    #[non_exhaustive]
     UnknownOutcome {
         /// The RPC name.
         request: &'static str,
@@ -81,6 +84,7 @@ pub enum Error {
         rule_suffix(rule),
         no_instance_reason(*known, *not_ready, *without_free_stream, last_error)
     )]
+    #[non_exhaustive]
     NoInstance {
         /// The service name.
         service: String,
@@ -99,6 +103,7 @@ pub enum Error {
 
     /// The request failed at the transport level, and the instance may have processed it.
     #[error("request to {service} at {address} failed: {reason}")]
+    #[non_exhaustive]
     Transport {
         /// The service name.
         service: String,
@@ -112,6 +117,7 @@ pub enum Error {
 
     /// The operation timed out.
     #[error("timed out after {after:.1?} waiting for {waiting_for}")]
+    #[non_exhaustive]
     DeadlineExceeded {
         /// What the operation was waiting for.
         waiting_for: String,
@@ -185,6 +191,7 @@ fn no_instance_reason(
 /// Why a request was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
+#[non_exhaustive]
 pub struct Rejection {
     /// A human-readable explanation. The wording may change in any release.
     pub message: String,
@@ -203,10 +210,11 @@ impl From<String> for Rejection {
 
 /// The last error from each replica that was tried.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AttemptErrors(pub Vec<AttemptError>);
+pub struct AttemptErrors(pub(crate) Vec<AttemptError>);
 
 /// The last error from one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AttemptError {
     /// The configured endpoint.
     pub endpoint: String,
@@ -223,6 +231,15 @@ impl Error {
         Self::Invalid(message.to_string().into())
     }
 
+    /// Creates an [`Error::DeadlineExceeded`].
+    #[doc(hidden)]
+    pub fn deadline_exceeded(waiting_for: impl Into<String>, after: Duration) -> Self {
+        Self::DeadlineExceeded {
+            waiting_for: waiting_for.into(),
+            after,
+        }
+    }
+
     /// Returns `true` if this error is a timeout.
     pub fn is_timeout(&self) -> bool {
         match self {
@@ -236,24 +253,22 @@ impl Error {
     /// Converts the status that a replica returned for the RPC named `request`.
     #[doc(hidden)]
     pub fn from_status(request: &'static str, status: Status) -> Self {
-        let message = status.message().to_owned();
-        let details = ErrorDetails::from_status(&status);
-        let is_not_ready = details.reason == Some(Reason::NotReady);
+        let rejection = Rejection {
+            message: status.message().to_owned(),
+            details: ErrorDetails::from_status(&status),
+        };
+        let is_not_ready = rejection.details.reason == Some(Reason::NotReady);
 
         match status.code() {
-            Code::FailedPrecondition if is_not_ready => {
-                Self::NotReady(Rejection { message, details })
-            }
-            Code::InvalidArgument | Code::OutOfRange => {
-                Self::Invalid(Rejection { message, details })
-            }
-            Code::NotFound => Self::NotFound(message),
-            Code::FailedPrecondition => Self::Rejected(Rejection { message, details }),
-            Code::Aborted => Self::Conflict(message),
-            Code::PermissionDenied => Self::PermissionDenied(message),
+            Code::FailedPrecondition if is_not_ready => Self::NotReady(rejection),
+            Code::InvalidArgument | Code::OutOfRange => Self::Invalid(rejection),
+            Code::NotFound => Self::NotFound(rejection),
+            Code::FailedPrecondition => Self::Rejected(rejection),
+            Code::Aborted => Self::Conflict(rejection),
+            Code::PermissionDenied => Self::PermissionDenied(rejection),
             Code::Unknown => Self::UnknownOutcome {
                 request,
-                reason: message,
+                reason: rejection.message,
             },
             _ => Self::Other(Box::new(status)),
         }
@@ -330,6 +345,13 @@ impl From<Error> for Status {
 }
 
 // === impl AttemptErrors ===
+
+impl AttemptErrors {
+    /// Returns each replica's error.
+    pub fn iter(&self) -> impl Iterator<Item = &AttemptError> {
+        self.0.iter()
+    }
+}
 
 impl fmt::Display for AttemptErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

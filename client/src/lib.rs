@@ -120,6 +120,8 @@
 //! sticky canary. `trimtab-testing` provides a fake registry for your tests. For deploy scripts,
 //! use the `trimtab` CLI or the `trimtab-admin` crate.
 
+#![warn(clippy::exhaustive_enums, clippy::exhaustive_structs)]
+
 #[cfg(any(doc, doctest))]
 #[doc = include_str!("guide.md")]
 pub mod guide {}

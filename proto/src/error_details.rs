@@ -20,6 +20,7 @@ const OVERRIDES: &str = "overrides";
 
 /// Why a request failed, and what the client can do about it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ErrorDetails {
     /// The specific reason, or `None` if there isn't one or this release doesn't recognize it.
     pub reason: Option<Reason>,

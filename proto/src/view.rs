@@ -50,12 +50,23 @@ enum Defect {
 
 /// A decoded view returned by a replica.
 #[derive(Debug, Clone, PartialEq, Serialize)]
+#[non_exhaustive]
 pub struct ServiceView {
     /// The view that callers receive.
     #[serde(flatten)]
     pub view: View,
     /// Whether the view may be stale because the replica has no leader.
     pub possibly_stale: bool,
+}
+
+impl ServiceView {
+    /// Pairs a decoded view with whether the replica that sent it had no leader.
+    pub fn new(view: View, possibly_stale: bool) -> Self {
+        Self {
+            view,
+            possibly_stale,
+        }
+    }
 }
 
 impl Deref for ServiceView {

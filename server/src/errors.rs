@@ -21,10 +21,8 @@ const RETRY_AFTER_MS: &str = "200";
 
 /// Converts a validation error to `INVALID_ARGUMENT`.
 pub(crate) fn from_invalid(invalid: Invalid) -> Status {
-    let details = ErrorDetails {
-        field: Some(invalid.field.clone()),
-        ..ErrorDetails::new(Reason::InvalidField, &[])
-    };
+    let mut details = ErrorDetails::new(Reason::InvalidField, &[]);
+    details.field = Some(invalid.field.clone());
     details.into_status(Code::InvalidArgument, invalid.to_string())
 }
 
@@ -48,10 +46,8 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Status {
         RejectionKind::NotReady => Reason::NotReady,
     };
 
-    let details = ErrorDetails {
-        actions: advice::actions(&notice),
-        ..ErrorDetails::new(reason, &rejection.overrides())
-    };
+    let mut details = ErrorDetails::new(reason, &rejection.overrides());
+    details.actions = advice::actions(&notice);
     details.into_status(Code::FailedPrecondition, message)
 }
 

@@ -44,12 +44,10 @@ async fn changes_of_all(cluster: &Cluster, count: usize) -> Vec<Value> {
 
 async fn switch(cluster: &Cluster, replica: u64, group: &str) {
     let switch = ServiceShift::new("catalog", ShiftTarget::SwitchTo(group.to_owned()));
-    let options = ChangeOptions {
-        actor: "bob".to_owned(),
-        reason: "release 42".to_owned(),
-        redeploy: true,
-        ..ChangeOptions::default()
-    };
+    let mut options = ChangeOptions::default();
+    options.actor = "bob".to_owned();
+    options.reason = "release 42".to_owned();
+    options.redeploy = true;
     let operator = cluster.operator_for(replica);
     operator.shift(&[switch], &options).await.expect("switched");
 }

@@ -268,14 +268,8 @@ async fn in_flight_request_blocks_teardown_across_replica_failover() {
     let through = statuses.iter().find(|replica| replica.callers > 0);
     cluster.stop(through.expect("it is connected").id).await;
 
-    let teardown = Teardown {
-        service: "catalog".to_owned(),
-        target: TeardownTarget::Group("v1".to_owned()),
-        idle_for: Some(Duration::ZERO),
-        end_streams_after: None,
-        ignore_alarms: false,
-        expected_route_revision: None,
-    };
+    let mut teardown = Teardown::new("catalog", TeardownTarget::Group("v1".to_owned()));
+    teardown.idle_for = Some(Duration::ZERO);
     let operator = cluster.operator();
     let options = ChangeOptions::default();
     eventually(

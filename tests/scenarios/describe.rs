@@ -21,9 +21,10 @@ async fn route_and_rollout_come_from_the_same_revision() {
         ..StartRolloutRequest::default()
     };
     let abort = RolloutUpdate::new("catalog", RolloutAction::Abort);
-    let redeploy = || ChangeOptions {
-        redeploy: true,
-        ..ChangeOptions::default()
+    let redeploy = || {
+        let mut options = ChangeOptions::default();
+        options.redeploy = true;
+        options
     };
     let moves = async {
         for _ in 0..30 {

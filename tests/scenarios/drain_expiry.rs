@@ -20,16 +20,9 @@ async fn renewed_drain_survives_concurrent_expiry() {
     }
     let operator = cluster.operator();
     let drain = async |id: &str, time| {
-        let adjustment = InstanceAdjustment {
-            service: "catalog".to_owned(),
-            instance_id: id.to_owned(),
-            adjustment: Adjustment::Drain(time),
-            expected_route_revision: None,
-        };
-        let options = ChangeOptions {
-            force: true,
-            ..ChangeOptions::default()
-        };
+        let adjustment = InstanceAdjustment::new("catalog", id, Adjustment::Drain(time));
+        let mut options = ChangeOptions::default();
+        options.force = true;
         let outcome = operator.adjust_instance(&adjustment, &options).await;
         outcome.expect("drained").revision
     };

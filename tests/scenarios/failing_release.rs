@@ -92,10 +92,8 @@ async fn switch_to_release_with_higher_error_rate_requires_force() {
         operator.shift(&shift, &options).await
     };
     for dry_run in [true, false] {
-        let options = ChangeOptions {
-            dry_run,
-            ..ChangeOptions::default()
-        };
+        let mut options = ChangeOptions::default();
+        options.dry_run = dry_run;
         let rejected = switch("worse", options).await.expect_err("v2 is failing");
         let message = rejected.to_string();
         assert!(matches!(rejected, Error::Rejected(_)), "{message}");
@@ -107,10 +105,8 @@ async fn switch_to_release_with_higher_error_rate_requires_force() {
         let switched = switch(service, ChangeOptions::default()).await;
         switched.expect("the shift may repair the service");
     }
-    let force = ChangeOptions {
-        force: true,
-        ..ChangeOptions::default()
-    };
+    let mut force = ChangeOptions::default();
+    force.force = true;
     let forced = switch("worse", force).await.expect("forced");
     assert_eq!(forced.changes[0].after().weight("v2"), 10_000);
     assert!(

@@ -207,7 +207,8 @@ async fn quorum_loss_rejects_writes_but_serves_reads() {
     let Error::Unavailable { errors, .. } = &rejected else {
         panic!("{rejected}");
     };
-    assert_eq!(errors.0[0].reason, Some(Reason::NoQuorum), "{rejected}");
+    let reason = errors.iter().next().and_then(|error| error.reason);
+    assert_eq!(reason, Some(Reason::NoQuorum), "{rejected}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -34,10 +34,8 @@ async fn history_records_the_authenticated_identity_alongside_the_actor() {
     cluster.register(leader, "catalog", "v1", "a").await;
     cluster.register(leader, "catalog", "v2", "b").await;
     let switch = ServiceShift::new("catalog", ShiftTarget::SwitchTo("v2".to_owned()));
-    let options = ChangeOptions {
-        actor: "bob".to_owned(),
-        ..ChangeOptions::default()
-    };
+    let mut options = ChangeOptions::default();
+    options.actor = "bob".to_owned();
     let operator = cluster.operator_for(followers[0]);
     let changed = operator.shift(&[switch], &options).await.expect("switched");
     let change = &changed.changes[0];

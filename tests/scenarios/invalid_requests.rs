@@ -23,9 +23,10 @@ async fn change_options_reach_the_registry() {
     cluster.register(1, "catalog", "v2", "b").await;
     let operator = cluster.operator();
     let current = operator.route("catalog").await.expect("a route");
-    let switch = |expected| ServiceShift {
-        expected_route_revision: Some(expected),
-        ..ServiceShift::new("catalog", ShiftTarget::SwitchTo("v2".to_owned()))
+    let switch = |expected| {
+        let mut shift = ServiceShift::new("catalog", ShiftTarget::SwitchTo("v2".to_owned()));
+        shift.expected_route_revision = Some(expected);
+        shift
     };
     let plain = ChangeOptions::default();
     let other_revision = switch(current.route_revision + 1);
@@ -34,10 +35,8 @@ async fn change_options_reach_the_registry() {
     let reported = format!("revision {}", current.route_revision);
     assert!(rejected.contains(&reported), "{rejected}");
 
-    let dry_run = ChangeOptions {
-        dry_run: true,
-        ..plain
-    };
+    let mut dry_run = plain;
+    dry_run.dry_run = true;
     let switch = [switch(current.route_revision)];
     let planned = operator.shift(&switch, &dry_run).await.expect("planned");
     assert_eq!(planned.changes[0].after().weight("v2"), 10_000);
@@ -46,12 +45,10 @@ async fn change_options_reach_the_registry() {
         current.route().weights_by_group()
     );
 
-    let named = ChangeOptions {
-        request_id: Some("deploy-2".to_owned()),
-        actor: "deploy".to_owned(),
-        reason: "release v2".to_owned(),
-        ..ChangeOptions::default()
-    };
+    let mut named = ChangeOptions::default();
+    named.request_id = Some("deploy-2".to_owned());
+    named.actor = "deploy".to_owned();
+    named.reason = "release v2".to_owned();
     let first = operator.shift(&switch, &named).await.expect("switched");
     let again = operator.shift(&switch, &named).await.expect("the same");
     assert_eq!(first.changes, again.changes);

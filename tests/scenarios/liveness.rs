@@ -261,14 +261,7 @@ async fn teardown_reaches_instances_at_every_replica() {
         stream.renew(std::slice::from_ref(&lease)).await;
         leaving.push((lease, stream));
     }
-    let teardown = Teardown {
-        service: "catalog".to_owned(),
-        target: TeardownTarget::Group("v0".to_owned()),
-        idle_for: None,
-        end_streams_after: None,
-        ignore_alarms: false,
-        expected_route_revision: None,
-    };
+    let teardown = Teardown::new("catalog", TeardownTarget::Group("v0".to_owned()));
     let operator = cluster.operator();
     operator
         .teardown(&teardown, &ChangeOptions::default())

@@ -126,7 +126,7 @@ impl Follower {
                     Ok(Ok(WatchEvent::Absent { .. })) => assert_eq!(last, 0, "service missing"),
                     // All replicas may be briefly unavailable.
                     Ok(Err(error)) => assert!(error.is_transient(), "{error}"),
-                    Ok(Ok(WatchEvent::Staleness { .. })) | Err(_) => {}
+                    Ok(Ok(_)) | Err(_) => {}
                 }
             }
             (instances, last)

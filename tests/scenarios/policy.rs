@@ -7,7 +7,7 @@ use std::time::Duration;
 use trimtab_admin::change::{
     CanaryShare, ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo,
 };
-use trimtab_client::policy::{Balancing, FallbackPolicy, OutlierPolicy, Policy};
+use trimtab_client::policy::{Balancing, FallbackPolicy, Policy};
 use trimtab_client::sticky::StickyKey;
 use trimtab_client::{Client, EndpointPicker, Error};
 use trimtab_proto::v1::watch_response::Kind as ResponseKind;
@@ -19,19 +19,17 @@ use trimtab_tests::watch_stream::Watch;
 
 /// Returns a policy with every field set to a non-default value.
 fn non_default_policy() -> Policy {
-    Policy {
-        fallback: FallbackPolicy::None,
-        balancing: Balancing::ConsistentHash,
-        prefer_zone: true,
-        subset_size: NonZeroU32::new(50),
-        slow_start: Duration::from_secs(20),
-        outliers: OutlierPolicy {
-            enabled: false,
-            consecutive_failures: 3,
-            max_ejected_percent: 20,
-            base_ejection: Duration::from_secs(10),
-        },
-    }
+    let mut policy = Policy::default();
+    policy.fallback = FallbackPolicy::None;
+    policy.balancing = Balancing::ConsistentHash;
+    policy.prefer_zone = true;
+    policy.subset_size = NonZeroU32::new(50);
+    policy.slow_start = Duration::from_secs(20);
+    policy.outliers.enabled = false;
+    policy.outliers.consecutive_failures = 3;
+    policy.outliers.max_ejected_percent = 20;
+    policy.outliers.base_ejection = Duration::from_secs(10);
+    policy
 }
 
 async fn shift(
@@ -39,10 +37,8 @@ async fn shift(
     target: ShiftTarget,
     policy: Option<Policy>,
 ) -> Result<ShiftResponse, Error> {
-    let shift = ServiceShift {
-        policy,
-        ..ServiceShift::new("catalog", target)
-    };
+    let mut shift = ServiceShift::new("catalog", target);
+    shift.policy = policy;
     let operator = cluster.operator();
     operator.shift(&[shift], &ChangeOptions::default()).await
 }
@@ -157,10 +153,8 @@ async fn invalid_policy_is_rejected() {
         panic!("{rejected:?}");
     };
     assert_eq!(rejection.details.field.as_deref(), Some("target"));
-    let too_much = Policy {
-        subset_size: NonZeroU32::new(10_001),
-        ..Policy::default()
-    };
+    let mut too_much = Policy::default();
+    too_much.subset_size = NonZeroU32::new(10_001);
     let rejected = shift(&cluster, ShiftTarget::Keep, Some(too_much)).await;
     let message = rejected.expect_err("out of range").to_string();
     let output = "policy.subset_size must be between 0 and 10000 (got \"10001\")";
@@ -209,10 +203,8 @@ async fn running_caller_applies_a_new_policy() {
     )
     .await;
     let set = async |balancing| {
-        let policy = Policy {
-            balancing,
-            ..Policy::default()
-        };
+        let mut policy = Policy::default();
+        policy.balancing = balancing;
         let changed = shift(&cluster, ShiftTarget::Keep, Some(policy)).await;
         let revision = changed.expect("changed").revision;
         eventually(

@@ -44,11 +44,9 @@ async fn switch(operator: &AdminClient, group: &str) -> u64 {
         ShiftTarget::SwitchTo(group.to_owned()),
     )];
     // After a restore the instances may not have renewed their leases yet.
-    let options = ChangeOptions {
-        force: true,
-        redeploy: true,
-        ..ChangeOptions::default()
-    };
+    let mut options = ChangeOptions::default();
+    options.force = true;
+    options.redeploy = true;
     let patient = operator.clone().with_timeout(WAIT_TIMEOUT);
     let outcome = patient.shift(&shifts, &options).await.expect("switched");
     outcome.revision
@@ -66,10 +64,8 @@ async fn confirmed(operator: &AdminClient, revision: u64) {
 
 async fn rollback(operator: &AdminClient) -> u64 {
     let targets = [RollbackTarget::new("catalog", Undo::LastGroup)];
-    let options = ChangeOptions {
-        force: true,
-        ..ChangeOptions::default()
-    };
+    let mut options = ChangeOptions::default();
+    options.force = true;
     let patient = operator.clone().with_timeout(WAIT_TIMEOUT);
     let outcome = patient.rollback(&targets, &options).await;
     outcome.expect("rolled back").revision

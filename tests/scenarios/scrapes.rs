@@ -146,19 +146,10 @@ async fn tear_down(
     group: &str,
     force: bool,
 ) -> Result<String, String> {
-    let teardown = Teardown {
-        service: service.to_owned(),
-        target: TeardownTarget::Group(group.to_owned()),
-        idle_for: None,
-        end_streams_after: None,
-        ignore_alarms: false,
-        expected_route_revision: None,
-    };
-    let options = ChangeOptions {
-        dry_run: true,
-        force,
-        ..ChangeOptions::default()
-    };
+    let teardown = Teardown::new(service, TeardownTarget::Group(group.to_owned()));
+    let mut options = ChangeOptions::default();
+    options.dry_run = true;
+    options.force = force;
     let response = operator.teardown(&teardown, &options).await;
     response
         .map(|done| done.warnings.join("\n"))

@@ -163,14 +163,8 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
     );
 
     // Teardown is rejected while a lagging caller may still be using the group.
-    let teardown = Teardown {
-        service: "catalog".to_owned(),
-        target: TeardownTarget::Group("v1".to_owned()),
-        idle_for: Some(Duration::ZERO),
-        end_streams_after: None,
-        ignore_alarms: false,
-        expected_route_revision: None,
-    };
+    let mut teardown = Teardown::new("catalog", TeardownTarget::Group("v1".to_owned()));
+    teardown.idle_for = Some(Duration::ZERO);
     let operator = cluster.operator().with_timeout(WAIT_TIMEOUT);
     let rejected = operator
         .teardown(&teardown, &ChangeOptions::default())
@@ -196,10 +190,8 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
         |status| status.group("v1").is_some_and(|group| group.requests == 7),
     )
     .await;
-    let loud = Teardown {
-        idle_for: Some(Duration::from_secs(600)),
-        ..teardown.clone()
-    };
+    let mut loud = teardown.clone();
+    loud.idle_for = Some(Duration::from_secs(600));
     let rejected = operator.teardown(&loud, &ChangeOptions::default()).await;
     let message = rejected.expect_err("it was called").to_string();
     assert!(message.contains("must be idle for 600.0 s"), "{message}");

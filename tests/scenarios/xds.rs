@@ -303,14 +303,8 @@ async fn changes_wait_for_xds_callers_from_before_a_restart() {
             break;
         }
     }
-    let teardown = Teardown {
-        service: "catalog".to_owned(),
-        target: TeardownTarget::Group("v1".to_owned()),
-        idle_for: Some(Duration::ZERO),
-        end_streams_after: None,
-        ignore_alarms: false,
-        expected_route_revision: None,
-    };
+    let mut teardown = Teardown::new("catalog", TeardownTarget::Group("v1".to_owned()));
+    teardown.idle_for = Some(Duration::ZERO);
     let options = ChangeOptions::default();
     let rejected = operator.teardown(&teardown, &options).await;
     let message = rejected
@@ -388,14 +382,8 @@ async fn in_flight_xds_requests_block_teardown() {
         status.group("v2").map(|group| group.in_flight)
     };
     eventually("the report", in_flight, |requests| *requests == Some(2)).await;
-    let teardown = Teardown {
-        service: "catalog".to_owned(),
-        target: TeardownTarget::Group("v2".to_owned()),
-        idle_for: Some(Duration::ZERO),
-        end_streams_after: None,
-        ignore_alarms: false,
-        expected_route_revision: None,
-    };
+    let mut teardown = Teardown::new("catalog", TeardownTarget::Group("v2".to_owned()));
+    teardown.idle_for = Some(Duration::ZERO);
     let options = ChangeOptions::default();
     let rejected = operator.teardown(&teardown, &options).await;
     let message = rejected.expect_err("calls in flight").to_string();

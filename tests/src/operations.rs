@@ -22,10 +22,8 @@ impl Cluster {
             service,
             ShiftTarget::Weights(weights.collect()),
         )];
-        let options = ChangeOptions {
-            force: true,
-            ..ChangeOptions::default()
-        };
+        let mut options = ChangeOptions::default();
+        options.force = true;
         let operator = self.operator();
         let revision = operator
             .shift(&shifts, &options)
@@ -42,14 +40,11 @@ impl Cluster {
     ///
     /// Panics if the change is rejected.
     pub async fn set_rules(&self, service: &str, rules: Vec<Rule>) {
-        let shifts = [ServiceShift {
-            rules: Some(rules),
-            ..ServiceShift::new(service, ShiftTarget::Keep)
-        }];
-        let options = ChangeOptions {
-            force: true,
-            ..ChangeOptions::default()
-        };
+        let mut shift = ServiceShift::new(service, ShiftTarget::Keep);
+        shift.rules = Some(rules);
+        let shifts = [shift];
+        let mut options = ChangeOptions::default();
+        options.force = true;
         let operator = self.operator();
         let changed = operator.shift(&shifts, &options).await;
         wait_for_acks(&operator, service, changed.expect("changed").revision).await;
@@ -61,12 +56,7 @@ impl Cluster {
     ///
     /// Panics if the change is rejected.
     pub async fn adjust(&self, service: &str, instance: &str, adjustment: Adjustment) {
-        let adjustment = InstanceAdjustment {
-            service: service.to_owned(),
-            instance_id: instance.to_owned(),
-            adjustment,
-            expected_route_revision: None,
-        };
+        let adjustment = InstanceAdjustment::new(service, instance, adjustment);
         let operator = self.operator();
         let outcome = operator
             .adjust_instance(&adjustment, &ChangeOptions::default())

@@ -52,11 +52,9 @@ pub(crate) async fn run(args: &CanaryArgs, context: &Context) -> Result<(), CliE
         group: args.group.clone(),
         share: args.share,
     };
-    let shift = ServiceShift {
-        expected_route_revision: args.change.expected_revision(&args.service)?,
-        min_ready: args.min_ready,
-        ..ServiceShift::new(&args.service, target)
-    };
+    let mut shift = ServiceShift::new(&args.service, target);
+    shift.expected_route_revision = args.change.expected_revision(&args.service)?;
+    shift.min_ready = args.min_ready;
     change::shift(context, &args.change, args.redeploy, &[shift]).await
 }
 

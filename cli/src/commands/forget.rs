@@ -55,12 +55,10 @@ pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliE
         Some(unused) => unused_services(context, unused).await?,
     };
 
-    let options = ChangeOptions {
-        actor: args.author.actor(),
-        reason: args.author.reason.clone(),
-        dry_run: args.dry_run,
-        ..ChangeOptions::default()
-    };
+    let mut options = ChangeOptions::default();
+    options.actor = args.author.actor();
+    options.reason = args.author.reason.clone();
+    options.dry_run = args.dry_run;
     let mut forgotten = Vec::new();
     for chunk in services.chunks(SERVICES_PER_REQUEST) {
         match context.admin.forget(chunk, &options).await {

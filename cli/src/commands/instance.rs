@@ -68,12 +68,9 @@ pub(crate) async fn run(args: &InstanceArgs, context: &Context) -> Result<(), Cl
         Command::Undrain(instance) => (instance, Adjustment::Undrain),
     };
     let args = &instance.change;
-    let request = InstanceAdjustment {
-        service: instance.service.clone(),
-        instance_id: instance.id.clone(),
-        adjustment,
-        expected_route_revision: args.expected_revision(&instance.service)?,
-    };
+    let mut request =
+        InstanceAdjustment::new(instance.service.clone(), instance.id.clone(), adjustment);
+    request.expected_route_revision = args.expected_revision(&instance.service)?;
 
     let send =
         async |options: &ChangeOptions| context.admin.adjust_instance(&request, options).await;
@@ -99,11 +96,8 @@ async fn check_in_effect(
         return Ok(());
     };
 
-    let is_in_effect = match submitted.adjustment {
-        Adjustment::Drain(_) => current.drained_by_operator,
-        Adjustment::Undrain => !current.drained_by_operator,
-    };
-    if is_in_effect {
+    let is_drain = matches!(submitted.adjustment, Adjustment::Drain(_));
+    if current.drained_by_operator == is_drain {
         return Ok(());
     }
 

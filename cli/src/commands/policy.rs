@@ -131,9 +131,10 @@ pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliE
         return Ok(());
     }
 
-    let edit = |current: &Route| ServiceShift {
-        policy: Some(args.settings.apply_to(route::policy(current))),
-        ..ServiceShift::new(&args.service, ShiftTarget::Keep)
+    let edit = |current: &Route| {
+        let mut shift = ServiceShift::new(&args.service, ShiftTarget::Keep);
+        shift.policy = Some(args.settings.apply_to(route::policy(current)));
+        shift
     };
     // Policy changes don't affect weights, so they never need to retry a rolled-back group.
     let redeploy = false;
@@ -336,19 +337,15 @@ mod tests {
 
     #[test]
     fn displayed_settings_round_trip_as_flags() {
-        let policy = Policy {
-            fallback: FallbackPolicy::None,
-            balancing: Balancing::ConsistentHash,
-            prefer_zone: true,
-            subset_size: NonZeroU32::new(50),
-            slow_start: Duration::from_secs(20),
-            outliers: OutlierPolicy {
-                enabled: true,
-                consecutive_failures: 3,
-                max_ejected_percent: 25,
-                base_ejection: Duration::from_secs(10),
-            },
-        };
+        let mut policy = Policy::default();
+        policy.fallback = FallbackPolicy::None;
+        policy.balancing = Balancing::ConsistentHash;
+        policy.prefer_zone = true;
+        policy.subset_size = NonZeroU32::new(50);
+        policy.slow_start = Duration::from_secs(20);
+        policy.outliers.consecutive_failures = 3;
+        policy.outliers.max_ejected_percent = 25;
+        policy.outliers.base_ejection = Duration::from_secs(10);
         for (from, to) in [(Policy::default(), policy), (policy, Policy::default())] {
             let flags: Vec<String> = route::settings(&to)
                 .into_iter()

@@ -181,12 +181,10 @@ async fn change_route(
     let changes_policy = new_route.policy != current.route().policy;
     let changes_rules = new_route.rules != current.route().rules;
     let target = ShiftTarget::Weights(new_route.weights_by_group());
-    let shift = ServiceShift {
-        expected_route_revision: Some(planned.route_revision),
-        policy: changes_policy.then(|| route::policy(new_route)),
-        rules: changes_rules.then(|| new_route.rules.clone()),
-        ..ServiceShift::new(&planned.service, target)
-    };
+    let mut shift = ServiceShift::new(&planned.service, target);
+    shift.expected_route_revision = Some(planned.route_revision);
+    shift.policy = changes_policy.then(|| route::policy(new_route));
+    shift.rules = changes_rules.then(|| new_route.rules.clone());
     shift.check_preserves(&current)?;
 
     let mut options = args.record.options();

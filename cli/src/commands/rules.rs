@@ -97,10 +97,9 @@ pub(crate) async fn run(args: &RulesArgs, context: &Context) -> Result<(), CliEr
             context.output.warn(&warning);
         }
 
-        ServiceShift {
-            rules: Some(rules),
-            ..ServiceShift::new(&args.service, ShiftTarget::Keep)
-        }
+        let mut shift = ServiceShift::new(&args.service, ShiftTarget::Keep);
+        shift.rules = Some(rules);
+        shift
     };
     change::edit(context, &args.change, &args.service, args.redeploy, edit).await
 }

@@ -50,14 +50,12 @@ struct GroupShare {
 }
 
 pub(crate) async fn run(args: &ShiftArgs, context: &Context) -> Result<(), CliError> {
-    let shift = ServiceShift {
-        expected_route_revision: args.change.expected_revision(&args.service)?,
-        min_ready: args.min_ready,
-        ..ServiceShift::new(
-            &args.service,
-            ShiftTarget::Weights(shares_to_weights(&args.weights)?),
-        )
-    };
+    let mut shift = ServiceShift::new(
+        &args.service,
+        ShiftTarget::Weights(shares_to_weights(&args.weights)?),
+    );
+    shift.expected_route_revision = args.change.expected_revision(&args.service)?;
+    shift.min_ready = args.min_ready;
     change::shift(context, &args.change, args.redeploy, &[shift]).await
 }
 

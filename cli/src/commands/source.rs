@@ -151,10 +151,8 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
             (options, response, subject)
         }
         Command::Deny(DenyArgs { args, force }) => {
-            let options = ChangeOptions {
-                force: *force,
-                ..args.change.options()
-            };
+            let mut options = args.change.options();
+            options.force = *force;
             let response = admin.deny_source(&args.to_proto(), &options).await;
             let subject = format!(
                 "{} is not allowed to provide instances for {}",
@@ -163,10 +161,8 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
             (options, response, subject)
         }
         Command::Remove(args) => {
-            let options = ChangeOptions {
-                force: args.force,
-                ..args.change.options()
-            };
+            let mut options = args.change.options();
+            options.force = args.force;
             // Split `SOURCE/NAMESPACE`, but treat `SOURCE/` as a source name, slash included. That
             // form usually comes from an unset shell variable, and reading it as `SOURCE` would
             // remove the instances in all of the source's namespaces.

@@ -52,10 +52,11 @@ pub(crate) async fn run(args: &SwitchArgs, context: &Context) -> Result<(), CliE
     let shifts: Vec<ServiceShift> = targets
         .iter()
         .zip(expected)
-        .map(|((service, group), expected_route_revision)| ServiceShift {
-            expected_route_revision,
-            min_ready: args.min_ready,
-            ..ServiceShift::new(*service, ShiftTarget::SwitchTo((*group).to_owned()))
+        .map(|((service, group), expected_route_revision)| {
+            let mut shift = ServiceShift::new(*service, ShiftTarget::SwitchTo((*group).to_owned()));
+            shift.expected_route_revision = expected_route_revision;
+            shift.min_ready = args.min_ready;
+            shift
         })
         .collect();
     change::shift(context, &args.change, args.redeploy, &shifts).await

@@ -121,14 +121,11 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
         (None, Some(group)) => TeardownTarget::ReplacedBy(group),
         (None, None) => TeardownTarget::Old,
     };
-    let request = Teardown {
-        service: args.service.clone(),
-        target,
-        idle_for: args.idle_for,
-        end_streams_after: args.end_streams_after,
-        ignore_alarms: args.ignore_alarms,
-        expected_route_revision: args.change.expected_revision(&args.service)?,
-    };
+    let mut request = Teardown::new(args.service.clone(), target);
+    request.idle_for = args.idle_for;
+    request.end_streams_after = args.end_streams_after;
+    request.ignore_alarms = args.ignore_alarms;
+    request.expected_route_revision = args.change.expected_revision(&args.service)?;
 
     let started = Instant::now();
     let mut time_to_accept = Duration::ZERO;

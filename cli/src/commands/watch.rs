@@ -53,15 +53,20 @@ pub(crate) async fn run(args: &WatchArgs, context: &Context) -> Result<(), CliEr
 fn format_event(event: &WatchEvent) -> String {
     match event {
         WatchEvent::View(view) => format_view(view),
-        WatchEvent::Absent { service, revision } => {
+        WatchEvent::Absent {
+            service, revision, ..
+        } => {
             format!("{revision}  {service} is not registered\n")
         }
         WatchEvent::Staleness {
             possibly_stale: true,
+            ..
         } => format!("{STALE}\n"),
         WatchEvent::Staleness {
             possibly_stale: false,
+            ..
         } => "the replica has reconnected to a leader\n".to_owned(),
+        _ => String::new(),
     }
 }
 

@@ -166,14 +166,8 @@ async fn teardown_drains_and_stops_application() {
     fixture.cluster.register(1, SERVICE, "v0", "old").await;
     let flags = ["--group", "v2"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
-    let teardown = Teardown {
-        service: SERVICE.into(),
-        target: TeardownTarget::Group("v2".into()),
-        idle_for: Some(std::time::Duration::ZERO),
-        end_streams_after: None,
-        ignore_alarms: false,
-        expected_route_revision: None,
-    };
+    let mut teardown = Teardown::new(SERVICE, TeardownTarget::Group("v2".into()));
+    teardown.idle_for = Some(std::time::Duration::ZERO);
     let operator = fixture.cluster.operator();
     let options = ChangeOptions::default();
     operator.teardown(&teardown, &options).await.unwrap();

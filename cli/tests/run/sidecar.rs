@@ -94,14 +94,8 @@ async fn teardown_deregisters_and_exits_with_code_0() {
     let instances = async || fixture.instances().await.len();
     eventually("both instances", instances, |count| *count == 2).await;
 
-    let teardown = Teardown {
-        service: SERVICE.into(),
-        target: TeardownTarget::Group("v1".into()),
-        idle_for: Some(std::time::Duration::ZERO),
-        end_streams_after: None,
-        ignore_alarms: false,
-        expected_route_revision: None,
-    };
+    let mut teardown = Teardown::new(SERVICE, TeardownTarget::Group("v1".into()));
+    teardown.idle_for = Some(std::time::Duration::ZERO);
     let operator = fixture.cluster.operator();
     let options = ChangeOptions::default();
     operator.teardown(&teardown, &options).await.unwrap();

@@ -422,11 +422,7 @@ impl AdminClient {
         };
         let view = trimtab_proto::view::decode(&update)
             .map_err(|error| Error::Malformed(error.to_string()))?;
-        let possibly_stale = response.possibly_stale;
-        Ok(ServiceView {
-            view,
-            possibly_stale,
-        })
+        Ok(ServiceView::new(view, response.possibly_stale))
     }
 
     /// Watches a service's view as callers see it.
@@ -519,10 +515,7 @@ impl AdminClient {
             None => timeout,
         };
         if remaining.is_zero() {
-            return Err(Error::DeadlineExceeded {
-                waiting_for: request.to_owned(),
-                after: timeout,
-            });
+            return Err(Error::deadline_exceeded(request, timeout));
         }
         Ok(remaining)
     }

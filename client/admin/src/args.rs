@@ -138,6 +138,7 @@ impl SignalArgs {
 
 /// An error from [`duration`] or [`positive_duration`].
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ParseDurationError {
     /// The input isn't a duration with a unit.
     #[error("{0}; expected a duration such as 500ms, 30s or 2m")]

@@ -91,7 +91,7 @@ impl AdminClient {
                 Err(Error::Conflict(reason))
                     if retry_on_conflict && started.elapsed() < timeout =>
                 {
-                    tracing::debug!(request, reason, "retrying change after conflict");
+                    tracing::debug!(request, %reason, "retrying change after conflict");
                 }
                 result => return result,
             }

@@ -12,6 +12,7 @@ pub const TOTAL_BASIS_POINTS: u32 = 10_000;
 
 /// Options common to all changes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct ChangeOptions {
     /// Who made the change, as recorded in the history. At most 128 bytes.
     pub actor: String,
@@ -32,6 +33,7 @@ pub struct ChangeOptions {
 
 /// How a shift changes the weights.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ShiftTarget {
     /// Sets each group's weight in basis points. The weights must sum to 10,000.
     Weights(BTreeMap<String, u32>),
@@ -51,6 +53,7 @@ pub enum ShiftTarget {
 
 /// A canary's share of traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum CanaryShare {
     /// Proportional to the group's ready capacity, capped at 10%. For example, one new instance
     /// alongside 100 of equal capacity gets 1/101.
@@ -61,6 +64,7 @@ pub enum CanaryShare {
 
 /// A change to one service's route.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ServiceShift {
     /// The service name.
     pub service: String,
@@ -120,6 +124,7 @@ impl ServiceShift {
 
 /// A rollback of one service.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RollbackTarget {
     /// The service.
     pub service: String,
@@ -142,6 +147,7 @@ impl RollbackTarget {
 
 /// What a rollback undoes.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Undo {
     /// Like [`Group`](Undo::Group), for the release in the service's latest deploy.
     LastGroup,
@@ -154,6 +160,7 @@ pub enum Undo {
 
 /// A request to tear down a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Teardown {
     /// The service.
     pub service: String,
@@ -171,8 +178,23 @@ pub struct Teardown {
     pub expected_route_revision: Option<u64>,
 }
 
+impl Teardown {
+    /// Creates a teardown with the default guards.
+    pub fn new(service: impl Into<String>, target: TeardownTarget) -> Self {
+        Self {
+            service: service.into(),
+            target,
+            idle_for: None,
+            end_streams_after: None,
+            ignore_alarms: false,
+            expected_route_revision: None,
+        }
+    }
+}
+
 /// The groups that a teardown removes.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum TeardownTarget {
     /// One group.
     Group(String),
@@ -184,6 +206,7 @@ pub enum TeardownTarget {
 
 /// An operator override for an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Adjustment {
     /// Stops new requests for the given duration, or until [`Adjustment::Undrain`] if `None`.
     Drain(Option<Duration>),
@@ -193,6 +216,7 @@ pub enum Adjustment {
 
 /// A request to adjust an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct InstanceAdjustment {
     /// The service.
     pub service: String,
@@ -202,4 +226,20 @@ pub struct InstanceAdjustment {
     pub adjustment: Adjustment,
     /// Reject the change unless the service's route is at this revision.
     pub expected_route_revision: Option<u64>,
+}
+
+impl InstanceAdjustment {
+    /// Creates an adjustment without an expected revision.
+    pub fn new(
+        service: impl Into<String>,
+        instance_id: impl Into<String>,
+        adjustment: Adjustment,
+    ) -> Self {
+        Self {
+            service: service.into(),
+            instance_id: instance_id.into(),
+            adjustment,
+            expected_route_revision: None,
+        }
+    }
 }

@@ -21,6 +21,8 @@
 //! until it times out, and the registry replays its original response instead of applying the
 //! change twice.
 
+#![warn(clippy::exhaustive_enums, clippy::exhaustive_structs)]
+
 mod admin_client;
 mod attempts;
 mod clients;

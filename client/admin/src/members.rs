@@ -183,10 +183,10 @@ impl AdminClient {
             sleep(CATCH_UP_POLL_INTERVAL).await;
         }
 
-        Err(Error::DeadlineExceeded {
-            waiting_for: format!("log catch-up on replica {id}"),
-            after: timeout,
-        })
+        Err(Error::deadline_exceeded(
+            format!("log catch-up on replica {id}"),
+            timeout,
+        ))
     }
 
     /// Transfers leadership to replica `to`, or to the most up-to-date replica if `None`.

@@ -26,9 +26,11 @@ impl Percent {
 
 /// An error from parsing a [`Percent`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ParsePercentError {
     /// A number below 1 without `%`, which could be meant as a fraction.
     #[error("{text:?} is ambiguous; use {percent} or {fraction}")]
+    #[non_exhaustive]
     Ambiguous {
         /// The input.
         text: String,

@@ -14,6 +14,7 @@ use crate::stubs::rollouts;
 
 /// A request to pause, resume, promote or abort a service's latest rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RolloutUpdate {
     /// Any service in the rollout.
     pub service: String,
@@ -30,6 +31,7 @@ pub struct RolloutUpdate {
 
 /// Selects a rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum RolloutKey {
     /// This service's latest rollout or bake.
     Service(String),

@@ -65,10 +65,7 @@ impl SnapshotDownload {
 
         let response = timeout(self.chunk_timeout, self.parts.message())
             .await
-            .map_err(|_| Error::DeadlineExceeded {
-                waiting_for: "the next snapshot chunk".to_owned(),
-                after: self.chunk_timeout,
-            })?
+            .map_err(|_| Error::deadline_exceeded("the next snapshot chunk", self.chunk_timeout))?
             .map_err(|status| Error::from_status(REQUEST, status))?;
         self.verifier
             .verify_part(response.and_then(|response| response.part))

@@ -28,10 +28,12 @@ const STALE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A change to the watched service.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum WatchEvent {
     /// The new view.
     View(Box<ServiceView>),
     /// The service is not registered.
+    #[non_exhaustive]
     Absent {
         /// The service name.
         service: String,
@@ -39,6 +41,7 @@ pub enum WatchEvent {
         revision: u64,
     },
     /// The watch fell back to a leaderless replica, or recovered.
+    #[non_exhaustive]
     Staleness {
         /// Whether the current view may be stale.
         possibly_stale: bool,
@@ -295,10 +298,7 @@ impl ServiceWatch {
                     absent: false,
                 };
 
-                let view = ServiceView {
-                    view,
-                    possibly_stale,
-                };
+                let view = ServiceView::new(view, possibly_stale);
                 Ok(Some(WatchEvent::View(Box::new(view))))
             }
             Some(ResponseKind::Absent(absent)) if absent.revision >= self.last_state.revision => {

@@ -23,10 +23,12 @@ pub mod backoff;
 pub mod balance;
 pub mod caller_info;
 pub mod error;
+#[warn(clippy::exhaustive_enums, clippy::exhaustive_structs)]
 pub mod explain;
 pub mod load_report;
 pub mod metrics;
 pub mod outcome;
+#[warn(clippy::exhaustive_enums, clippy::exhaustive_structs)]
 pub mod policy;
 pub mod response_features;
 mod rules;

@@ -20,6 +20,7 @@ pub const BASE_EJECTION_MAX: Duration = Duration::from_secs(3_600);
 ///
 /// This type doesn't validate its fields. Callers clamp any out-of-range values that they receive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct Policy {
     /// Where traffic goes when no weighted group is reachable. Defaults to
     /// [`FallbackPolicy::Dark`].
@@ -43,6 +44,7 @@ pub struct Policy {
 
 /// Where traffic goes when no weighted group is reachable. Rolled-back groups are never used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum FallbackPolicy {
     /// Fail requests instead of falling back.
     None,
@@ -90,6 +92,7 @@ impl fmt::Display for Balancing {
 
 /// Controls when a caller ejects a failing instance, and for how long. The defaults match Envoy's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct OutlierPolicy {
     /// Whether outlier detection is enabled. Defaults to `true`.
     pub enabled: bool,

@@ -17,6 +17,7 @@ const PUSHBACK_MAX: Duration = Duration::from_secs(2);
 
 /// Whether a request is safe to retry after its response is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Retry {
     /// The request has no side effects, so it can always be retried.
     ReadOnly,

@@ -21,6 +21,7 @@ pub struct Clients {
 
 /// A connected caller.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Caller {
     /// The caller's unique ID.
     pub id: String,
@@ -36,6 +37,7 @@ pub struct Caller {
 
 /// A registered instance.
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub struct RegisteredInstance {
     /// The service that the instance belongs to.
     pub service: String,
@@ -49,6 +51,7 @@ pub struct RegisteredInstance {
 
 /// A group's request statistics, summed over all callers' load reports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ReportedLoad {
     /// Number of completed requests.
     pub requests: u64,

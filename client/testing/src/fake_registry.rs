@@ -113,7 +113,7 @@ impl FakeRegistry {
     ) -> Result<u64, Error> {
         self.shared.update(|state| {
             let mut definition = state.service(service).cloned().ok_or_else(|| {
-                Error::NotFound(format!("service {service:?} was never published"))
+                Error::NotFound(format!("service {service:?} was never published").into())
             })?;
             change(&mut definition);
             state.publish(definition)
@@ -156,12 +156,12 @@ impl FakeRegistry {
             }
         };
 
-        timeout(WAIT_TIMEOUT, wait)
-            .await
-            .map_err(|_| Error::DeadlineExceeded {
-                waiting_for: format!("{description} (clients: {:?})", self.clients()),
-                after: WAIT_TIMEOUT,
-            })
+        timeout(WAIT_TIMEOUT, wait).await.map_err(|_| {
+            Error::deadline_exceeded(
+                format!("{description} (clients: {:?})", self.clients()),
+                WAIT_TIMEOUT,
+            )
+        })
     }
 
     /// Asks an instance to shut down, as a teardown would.

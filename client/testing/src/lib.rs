@@ -74,6 +74,8 @@
 //!   instance suspect.
 //! - The admin API isn't implemented, apart from waiting for acks.
 
+#![warn(clippy::exhaustive_enums, clippy::exhaustive_structs)]
+
 mod clients;
 mod connection;
 mod discovery;

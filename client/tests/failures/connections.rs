@@ -48,10 +48,9 @@ async fn caller_keeps_its_subset_and_replaces_instances_that_are_down() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 8).await;
     let mut subsets = ServiceShift::new("catalog", ShiftTarget::Keep);
-    subsets.policy = Some(Policy {
-        subset_size: NonZeroU32::new(3),
-        ..Policy::default()
-    });
+    let mut policy = Policy::default();
+    policy.subset_size = NonZeroU32::new(3);
+    subsets.policy = Some(policy);
     shift(&cluster, subsets).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
     let traffic = Traffic::start(&retry_safe(&client).await, 4);

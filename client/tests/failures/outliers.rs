@@ -18,21 +18,15 @@ use crate::resilience::retry_safe;
 
 /// Returns a policy whose ejections outlast the test, even on a slow machine.
 fn long_ejection() -> OutlierPolicy {
-    OutlierPolicy {
-        base_ejection: Duration::from_secs(600),
-        ..OutlierPolicy::default()
-    }
+    let mut outliers = OutlierPolicy::default();
+    outliers.base_ejection = Duration::from_secs(600);
+    outliers
 }
 
 async fn set(cluster: &Cluster, outliers: OutlierPolicy) {
-    set_policy(
-        cluster,
-        Policy {
-            outliers,
-            ..Policy::default()
-        },
-    )
-    .await;
+    let mut policy = Policy::default();
+    policy.outliers = outliers;
+    set_policy(cluster, policy).await;
 }
 
 async fn set_policy(cluster: &Cluster, policy: Policy) {
@@ -90,10 +84,8 @@ async fn assert_ejected_on_hang(call: impl AsyncFn(Catalog)) {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 3).await;
     // Least-loaded balancing would steer most requests away from the hung instance.
-    let round_robin = Policy {
-        balancing: Balancing::RoundRobin,
-        ..Policy::default()
-    };
+    let mut round_robin = Policy::default();
+    round_robin.balancing = Balancing::RoundRobin;
     set_policy(&cluster, round_robin).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
     let balancer = client.service("catalog").connect().await.unwrap();
@@ -166,10 +158,8 @@ async fn hanging_instance_is_ejected_when_requests_are_canceled() {
 async fn recovered_instance_gets_requests_again() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 5).await;
-    let brief = OutlierPolicy {
-        base_ejection: Duration::from_millis(500),
-        ..OutlierPolicy::default()
-    };
+    let mut brief = OutlierPolicy::default();
+    brief.base_ejection = Duration::from_millis(500);
     set(&cluster, brief).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
     let balancer = client.service("catalog").connect().await.unwrap();
@@ -201,16 +191,12 @@ async fn recovered_instance_gets_requests_again() {
 async fn requests_succeed_when_failures_reach_the_ejection_limit() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 6).await;
-    let half = OutlierPolicy {
-        max_ejected_percent: 50,
-        ..long_ejection()
-    };
+    let mut half = long_ejection();
+    half.max_ejected_percent = 50;
     // Least-loaded balancing could avoid an instance before it fails enough to be ejected.
-    let policy = Policy {
-        outliers: half,
-        balancing: Balancing::RoundRobin,
-        ..Policy::default()
-    };
+    let mut policy = Policy::default();
+    policy.outliers = half;
+    policy.balancing = Balancing::RoundRobin;
     set_policy(&cluster, policy).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
     let traffic = Traffic::start(&retry_safe(&client).await, 8);
@@ -232,10 +218,8 @@ async fn requests_succeed_when_failures_reach_the_ejection_limit() {
 async fn group_still_receives_traffic_when_all_its_instances_fail() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 4).await;
-    let all = OutlierPolicy {
-        max_ejected_percent: 100,
-        ..OutlierPolicy::default()
-    };
+    let mut all = OutlierPolicy::default();
+    all.max_ejected_percent = 100;
     set(&cluster, all).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
     let catalog = plain(&client).await;

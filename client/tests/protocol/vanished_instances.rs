@@ -31,10 +31,8 @@ async fn vanished_instances_receive_traffic_until_enough_others_are_connected() 
 
     // The view lists fewer than half of the connected instances, so all five keep getting traffic.
     // Use round robin, because least-loaded balancing could favor the listed instance.
-    let policy = Policy {
-        balancing: Balancing::RoundRobin,
-        ..Policy::default()
-    };
+    let mut policy = Policy::default();
+    policy.balancing = Balancing::RoundRobin;
     let mut shrunk = plain(11, &v1[..1]);
     shrunk.route.as_mut().unwrap().policy = Some((&policy).into());
     registry.state.publish(shrunk);

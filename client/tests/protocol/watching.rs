@@ -213,7 +213,7 @@ async fn unknown_service_fails_connect_but_not_connect_lazy() {
     let client = Client::new(&registry.endpoint()).unwrap();
     let error = client.service("catalog").connect().await.unwrap_err();
     assert!(
-        matches!(&error, Error::NotFound(text) if text.contains("revision 7")),
+        matches!(&error, Error::NotFound(why) if why.message.contains("revision 7")),
         "{error}"
     );
     let service = client.service("catalog");

@@ -129,14 +129,10 @@ impl Controller {
         action: RolloutAction,
         reason: &str,
     ) -> Result<(), Error> {
-        let update = RolloutUpdate {
-            expected_id: Some(id),
-            ..RolloutUpdate::new(&releases.service, action)
-        };
-        let options = ChangeOptions {
-            force: true,
-            ..change_options(reason)
-        };
+        let mut update = RolloutUpdate::new(&releases.service, action);
+        update.expected_id = Some(id);
+        let mut options = change_options(reason);
+        options.force = true;
         self.admin.update_rollout(&update, &options).await.map(drop)
     }
 
@@ -170,20 +166,16 @@ impl Controller {
         state: &ServiceState,
     ) -> Result<(), Error> {
         let target = ShiftTarget::SwitchTo(releases.stable.group.clone());
-        let shift = ServiceShift {
-            expected_route_revision: Some(state.status.route_revision),
-            ..ServiceShift::new(releases.service.clone(), target)
-        };
+        let mut shift = ServiceShift::new(releases.service.clone(), target);
+        shift.expected_route_revision = Some(state.status.route_revision);
 
         // Returning to a standby release must not start a deploy, or a rollback would send the
         // traffic to the release that Argo has abandoned.
         let stable = state.group(&releases.stable.group);
         let is_return = stable.is_some_and(|group| group.state() == GroupState::Standby);
-        let options = ChangeOptions {
-            force: true,
-            redeploy: !is_return,
-            ..change_options("switching to Argo's stable release")
-        };
+        let mut options = change_options("switching to Argo's stable release");
+        options.force = true;
+        options.redeploy = !is_return;
         self.admin.shift(&[shift], &options).await.map(drop)
     }
 
@@ -193,15 +185,14 @@ impl Controller {
         releases: &Releases,
         state: &ServiceState,
     ) -> Result<(), Error> {
-        let teardown = Teardown {
-            service: releases.service.clone(),
-            target: TeardownTarget::Group(releases.stable.group.clone()),
-            idle_for: Some(IDLE_FOR),
-            // Any nonzero value leaves open streams to the Pods' grace period.
-            end_streams_after: Some(Duration::from_secs(1)),
-            ignore_alarms: false,
-            expected_route_revision: Some(state.status.route_revision),
-        };
+        let mut teardown = Teardown::new(
+            releases.service.clone(),
+            TeardownTarget::Group(releases.stable.group.clone()),
+        );
+        teardown.idle_for = Some(IDLE_FOR);
+        // Any nonzero value leaves open streams to the Pods' grace period.
+        teardown.end_streams_after = Some(Duration::from_secs(1));
+        teardown.expected_route_revision = Some(state.status.route_revision);
         let options = change_options("the new release receives all traffic");
         self.admin.teardown(&teardown, &options).await.map(drop)
     }
@@ -234,9 +225,8 @@ impl Controller {
 
 /// Returns the options for a change made on Argo's behalf.
 fn change_options(reason: &str) -> ChangeOptions {
-    ChangeOptions {
-        actor: "Argo Rollouts".to_owned(),
-        reason: reason.to_owned(),
-        ..ChangeOptions::default()
-    }
+    let mut options = ChangeOptions::default();
+    options.actor = "Argo Rollouts".to_owned();
+    options.reason = reason.to_owned();
+    options
 }

@@ -30,10 +30,8 @@ pub(crate) async fn unwatched_namespace_keeps_its_instances(plane: &ControlPlane
     fixture
         .wait_for_alarm("cart", "trimtab source remove east/shorter-other")
         .await;
-    let forced = ChangeOptions {
-        force: true,
-        ..ChangeOptions::default()
-    };
+    let mut forced = ChangeOptions::default();
+    forced.force = true;
     let removal = fixture
         .registry
         .operator()

@@ -69,22 +69,18 @@ impl Admin {
 
     /// Enables round-robin load balancing and waits for acks.
     pub(crate) fn use_round_robin(&self) {
-        let policy = Policy {
-            balancing: Balancing::RoundRobin,
-            ..Policy::default()
-        };
-        self.change(ServiceShift {
-            policy: Some(policy),
-            ..ServiceShift::new(SERVICE, ShiftTarget::Keep)
-        });
+        let mut policy = Policy::default();
+        policy.balancing = Balancing::RoundRobin;
+        let mut shift = ServiceShift::new(SERVICE, ShiftTarget::Keep);
+        shift.policy = Some(policy);
+        self.change(shift);
     }
 
     /// Replaces the rules and waits for acks.
     pub(crate) fn set_rules(&self, rules: Vec<Rule>) {
-        self.change(ServiceShift {
-            rules: Some(rules),
-            ..ServiceShift::new(SERVICE, ShiftTarget::Keep)
-        });
+        let mut shift = ServiceShift::new(SERVICE, ShiftTarget::Keep);
+        shift.rules = Some(rules);
+        self.change(shift);
     }
 
     fn shift(&self, target: ShiftTarget) {
@@ -94,23 +90,16 @@ impl Admin {
     fn change(&self, shift: ServiceShift) {
         let shift = [shift];
         // Errors from injected outages could trip the error rate guard, so force the change.
-        let options = ChangeOptions {
-            force: true,
-            redeploy: true,
-            ..ChangeOptions::default()
-        };
+        let mut options = ChangeOptions::default();
+        options.force = true;
+        options.redeploy = true;
         let shifted = self.runtime.block_on(self.operator.shift(&shift, &options));
         self.wait_for_acks(shifted.expect("shifted").revision);
     }
 
     /// Adjusts an instance and waits for acks.
     pub(crate) fn adjust(&self, instance: &str, adjustment: Adjustment) {
-        let request = InstanceAdjustment {
-            service: SERVICE.to_owned(),
-            instance_id: instance.to_owned(),
-            adjustment,
-            expected_route_revision: None,
-        };
+        let request = InstanceAdjustment::new(SERVICE, instance, adjustment);
         let options = ChangeOptions::default();
         let adjusted = self.operator.adjust_instance(&request, &options);
         let adjusted = self.runtime.block_on(adjusted);
@@ -119,14 +108,8 @@ impl Admin {
 
     /// Tears down a group as soon as it has no in-flight requests.
     pub(crate) fn tear_down(&self, group: &str) {
-        let teardown = Teardown {
-            service: SERVICE.to_owned(),
-            target: TeardownTarget::Group(group.to_owned()),
-            idle_for: Some(Duration::ZERO),
-            end_streams_after: None,
-            ignore_alarms: false,
-            expected_route_revision: None,
-        };
+        let mut teardown = Teardown::new(SERVICE, TeardownTarget::Group(group.to_owned()));
+        teardown.idle_for = Some(Duration::ZERO);
         let options = ChangeOptions::default();
         wait_until("in-flight requests to complete", || {
             let torn_down = self.operator.teardown(&teardown, &options);

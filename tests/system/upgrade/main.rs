@@ -147,22 +147,18 @@ async fn check_tickets(replicas: &Replicas) {
 /// Exercises the new command on an upgraded replica. Only `ForceShift` can give weight to an
 /// unready group without the `force` option.
 async fn use_command(replicas: &Replicas, id: u64, dry_run: bool) -> Result<u64, Error> {
-    let options = ChangeOptions {
-        reason: "force".to_owned(),
-        dry_run,
-        ..ChangeOptions::default()
-    };
+    let mut options = ChangeOptions::default();
+    options.reason = "force".to_owned();
+    options.dry_run = dry_run;
     shift(replicas, id, 100 * id as u32, &options).await
 }
 
 /// Exercises the new field on an upgraded replica.
 async fn use_field(replicas: &Replicas, id: u64, dry_run: bool) -> Result<u64, Error> {
-    let options = ChangeOptions {
-        reason: format!("ticket {TICKET}"),
-        force: true,
-        dry_run,
-        ..ChangeOptions::default()
-    };
+    let mut options = ChangeOptions::default();
+    options.reason = format!("ticket {TICKET}");
+    options.force = true;
+    options.dry_run = dry_run;
     shift(replicas, id, 100 * id as u32 + 50, &options).await
 }
 

@@ -136,10 +136,8 @@ fn canary_view(count: usize) -> wire::View {
         basis_points: *weight,
     });
 
-    let policy = Policy {
-        balancing: Balancing::LeastLoaded,
-        ..Policy::default()
-    };
+    let mut policy = Policy::default();
+    policy.balancing = Balancing::LeastLoaded;
     wire::View {
         service: SERVICE.to_owned(),
         revision: 1,

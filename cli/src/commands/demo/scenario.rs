@@ -306,10 +306,9 @@ impl Report {
 }
 
 fn change_options() -> ChangeOptions {
-    ChangeOptions {
-        actor: "trimtab demo".into(),
-        ..ChangeOptions::default()
-    }
+    let mut options = ChangeOptions::default();
+    options.actor = "trimtab demo".into();
+    options
 }
 
 /// Calls `poll` until it returns a value, failing after [`TIMEOUT`].

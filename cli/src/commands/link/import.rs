@@ -90,13 +90,14 @@ async fn watch_remote(
                     continue;
                 }
                 WatchEvent::Absent { .. } => InstanceSet::default(),
-                WatchEvent::Staleness { possibly_stale } => {
+                WatchEvent::Staleness { possibly_stale, .. } => {
                     link.set_problem(
                         service,
                         possibly_stale.then(|| "the remote registry has no leader".to_owned()),
                     );
                     continue;
                 }
+                _ => continue,
             },
         };
         is_absent = false;
@@ -158,7 +159,7 @@ async fn wait_until_unused(
         let view = match watch.next().await? {
             WatchEvent::View(view) => view.view,
             WatchEvent::Absent { .. } => return Ok(()),
-            WatchEvent::Staleness { .. } => continue,
+            _ => continue,
         };
         // While local groups serve the traffic, no caller uses imported instances.
         if release::destination(&view, InstanceStatus::Ready).level < Level::Remote {

@@ -195,16 +195,12 @@ impl Run {
         let reason = format!("{} {description}", self.name);
         progress.log_line(&reason)?;
 
-        let request = RolloutUpdate {
-            expected_id: Some(rollout.id),
-            checked_step,
-            ..RolloutUpdate::new(service(rollout), action)
-        };
-        let options = ChangeOptions {
-            actor: actor.to_owned(),
-            reason,
-            ..ChangeOptions::default()
-        };
+        let mut request = RolloutUpdate::new(service(rollout), action);
+        request.expected_id = Some(rollout.id);
+        request.checked_step = checked_step;
+        let mut options = ChangeOptions::default();
+        options.actor = actor.to_owned();
+        options.reason = reason;
 
         let rejection = match admin.update_rollout(&request, &options).await {
             Ok(_) => return Ok(Delivery::Done),

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clap::Args;
 use trimtab_admin::args::PlanArgs;
-use trimtab_admin::change::ChangeOptions;
 use trimtab_proto::duration::to_wire;
 use trimtab_proto::v1::{GroupRef, Rollout, RolloutPlan, StartRolloutRequest};
 
@@ -75,10 +74,8 @@ pub(super) struct StartArgs {
 
 pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliError> {
     let output = context.output;
-    let options = ChangeOptions {
-        redeploy: args.redeploy,
-        ..args.request_id.apply(args.record.options())
-    };
+    let mut options = args.request_id.apply(args.record.options());
+    options.redeploy = args.redeploy;
     let response = context
         .admin
         .start_rollout(&args.to_request()?, &options)

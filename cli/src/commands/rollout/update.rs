@@ -3,7 +3,6 @@
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use tokio::time::Instant;
-use trimtab_admin::change::ChangeOptions;
 use trimtab_admin::rollout::RolloutUpdate;
 use trimtab_proto::v1::{RolloutAction, UpdateRolloutResponse};
 
@@ -80,14 +79,10 @@ async fn send(
     context: &Context,
 ) -> Result<UpdateRolloutResponse, CliError> {
     let output = context.output;
-    let options = ChangeOptions {
-        force,
-        ..args.request_id.apply(args.record.options())
-    };
-    let request = RolloutUpdate {
-        group: args.group.clone(),
-        ..RolloutUpdate::new(&args.service, action)
-    };
+    let mut options = args.request_id.apply(args.record.options());
+    options.force = force;
+    let mut request = RolloutUpdate::new(&args.service, action);
+    request.group = args.group.clone();
     let response = context
         .admin
         .update_rollout(&request, &options)

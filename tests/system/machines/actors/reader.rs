@@ -66,7 +66,7 @@ async fn watch(replica: u64, operator: AdminClient) {
             Ok(WatchEvent::View(view)) => {
                 Recorder.record(&Event::ObservedView(observed_view(replica, &view)))
             }
-            Ok(WatchEvent::Absent { .. } | WatchEvent::Staleness { .. }) => {}
+            Ok(_) => {}
             Err(_) => sleep(INTERVAL).await,
         }
     }

@@ -95,10 +95,8 @@ impl ScriptRunner {
     }
 
     async fn roll_back(&mut self, expected: Option<u64>) {
-        let target = RollbackTarget {
-            expected_route_revision: expected,
-            ..RollbackTarget::new(SERVICE, Undo::LastGroup)
-        };
+        let mut target = RollbackTarget::new(SERVICE, Undo::LastGroup);
+        target.expected_route_revision = expected;
         let request = RouteRequest::Rollback(SERVICE.to_owned(), expected);
         let called = clock::now();
         let outcome = self.operator.rollback(&[target], &self.options()).await;
@@ -107,13 +105,12 @@ impl ScriptRunner {
     }
 
     fn options(&self) -> ChangeOptions {
-        ChangeOptions {
-            actor: self.script.name.clone(),
-            // Bypass the guards, since injected faults can leave instances unready.
-            force: true,
-            redeploy: true,
-            ..ChangeOptions::default()
-        }
+        let mut options = ChangeOptions::default();
+        options.actor = self.script.name.clone();
+        // Bypass the guards, since injected faults can leave instances unready.
+        options.force = true;
+        options.redeploy = true;
+        options
     }
 
     /// Returns random weights for either one or two groups.
@@ -211,7 +208,7 @@ fn answered(outcome: Result<Changes, Error>) -> Result<RouteResponse, Error> {
             None => RouteResponse::Unchanged,
         }),
         Err(Error::Rejected(_) | Error::NotReady(_)) => Ok(RouteResponse::Rejected),
-        Err(Error::Conflict(reason)) => mismatch(&reason).ok_or(Error::Conflict(reason)),
+        Err(Error::Conflict(reason)) => mismatch(&reason.message).ok_or(Error::Conflict(reason)),
         Err(error) => Err(error),
     }
 }
