@@ -13,6 +13,7 @@ pub(crate) mod http1;
 pub(crate) mod http2;
 pub(crate) mod open_connections;
 mod resolver;
+pub(crate) mod stream_queue;
 pub(crate) mod subchannel;
 mod yielding_stream;
 

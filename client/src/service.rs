@@ -245,14 +245,14 @@ impl ServiceChannel {
 
         let mut version = self.shared.version.subscribe();
         let wait_for_endpoint = async {
+            // Join before picking, so that we can't miss a stream being freed between a failed
+            // pick and the wait.
+            let ticket = self.shared.context.stream_queue.join();
             loop {
                 version.borrow_and_update();
-                // Subscribe before picking, so that we can't miss a stream being freed between a
-                // failed pick and the wait.
-                let stream_freed = self.shared.context.stream_freed.notified();
                 let can_wait = wait_for_ready || self.shared.should_wait(request);
-                if let Some(in_flight) = self.shared.try_pick(&mut choice, tried, request, affinity)
-                {
+                let try_pick = || self.shared.try_pick(&mut choice, tried, request, affinity);
+                if let Some(in_flight) = ticket.take_turn(try_pick) {
                     return Some(in_flight);
                 }
                 if !can_wait {
@@ -260,7 +260,7 @@ impl ServiceChannel {
                 }
                 tokio::select! {
                     Ok(()) = version.changed() => {}
-                    () = stream_freed => {}
+                    () = ticket.offered() => {}
                     () = self.stopped.cancelled() => return None,
                 }
             }

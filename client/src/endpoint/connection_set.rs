@@ -23,6 +23,7 @@ use crate::endpoint::error::CloseReason;
 use crate::endpoint::failure::{Failure, PendingResponse};
 use crate::endpoint::http2::{ConnectionExecutor, Http2Connection};
 use crate::endpoint::open_connections::{ConnectionGuard, is_at_soft_limit};
+use crate::endpoint::stream_queue::{Offer, StreamQueue};
 
 /// Maximum active connections per endpoint.
 const CONNECTIONS_MAX: usize = 8;
@@ -47,9 +48,7 @@ pub(crate) struct ConnectionSet {
     stats: Arc<EndpointStats>,
     /// Notified when the endpoint has no free stream, or no connection.
     exhausted: Notify,
-    /// Wakes waiting requests when a saturated endpoint frees a stream. Shared by all of the
-    /// service's endpoints.
-    stream_freed: Arc<Notify>,
+    offer: Arc<Offer>,
 }
 
 #[derive(Debug, Default)]
@@ -102,12 +101,12 @@ pub(crate) struct StreamPermit {
 // === impl ConnectionSet ===
 
 impl ConnectionSet {
-    pub(crate) fn new(stats: Arc<EndpointStats>, stream_freed: Arc<Notify>) -> Self {
+    pub(crate) fn new(stats: Arc<EndpointStats>, queue: Arc<StreamQueue>) -> Self {
         Self {
             state: Mutex::default(),
+            offer: Arc::new(Offer::new(queue, Arc::clone(&stats))),
             stats,
             exhausted: Notify::new(),
-            stream_freed,
         }
     }
 
@@ -309,7 +308,7 @@ impl ConnectionSet {
         result
     }
 
-    /// Publishes the free stream count, waking blocked requests or the connection task as needed.
+    /// Publishes the free stream count, waking a blocked request or the connection task as needed.
     fn publish(&self, state: &State) {
         let free_streams = state
             .active_connections()
@@ -319,7 +318,10 @@ impl ConnectionSet {
         if free_streams == 0 {
             self.exhausted.notify_one();
         } else if before == 0 {
-            self.stream_freed.notify_waiters();
+            self.offer.restart();
+        } else if free_streams > before {
+            // The request that holds the offer may not be polled for a long time.
+            self.offer.advance();
         }
     }
 

@@ -9,6 +9,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::endpoint::error::ConnectError;
 use crate::endpoint::open_connections::{CONNECTIONS_SOFT_LIMIT, DrainingEndpoints};
+use crate::endpoint::stream_queue::StreamQueue;
 use crate::tls::InstanceTls;
 
 /// The maximum number of concurrent connection attempts.
@@ -45,8 +46,7 @@ pub(crate) struct ConnectionContext {
     pub(crate) runtime: Handle,
     /// Notified when a subchannel changes state.
     pub(crate) changed: Notify,
-    /// Notified when a saturated endpoint has a free stream again.
-    pub(crate) stream_freed: Arc<Notify>,
+    pub(crate) stream_queue: Arc<StreamQueue>,
     /// Notified when an endpoint reaches its limit of consecutive failures.
     pub(crate) outlier_check: Notify,
     /// The last connection failure, for error messages.
@@ -69,7 +69,7 @@ impl ConnectionContext {
             tls,
             runtime,
             changed: Notify::new(),
-            stream_freed: Arc::default(),
+            stream_queue: Arc::default(),
             outlier_check: Notify::new(),
             last_error: Mutex::new(None),
             connect_permits: Semaphore::new(CONCURRENT_CONNECTS_MAX),

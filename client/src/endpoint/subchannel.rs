@@ -85,7 +85,7 @@ impl Subchannel {
             Protocol::Http1 { idle_timeout, .. } => idle_timeout,
             Protocol::Http2 { .. } | Protocol::Tcp => Duration::ZERO,
         };
-        let http2 = ConnectionSet::new(Arc::clone(&stats), Arc::clone(&context.stream_freed));
+        let http2 = ConnectionSet::new(Arc::clone(&stats), Arc::clone(&context.stream_queue));
         let subchannel = Arc::new(Self {
             address: Arc::clone(address),
             scheme,

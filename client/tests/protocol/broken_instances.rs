@@ -157,7 +157,7 @@ pub async fn serve<F>(
 }
 
 /// Holds `/stream` responses open until the client resets them, and completes others immediately.
-async fn stream_or_respond(request: Request<RecvStream>, mut response: SendResponse<Bytes>) {
+pub async fn stream_or_respond(request: Request<RecvStream>, mut response: SendResponse<Bytes>) {
     let is_stream = request.uri().path() == "/stream";
     let _body = response.send_response(Response::new(()), !is_stream);
     if is_stream {

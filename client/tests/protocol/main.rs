@@ -23,6 +23,7 @@ mod serving;
 mod slow_handshake;
 mod static_addresses;
 mod sticky;
+mod stream_limits;
 mod tls;
 mod untrusted;
 mod vanished_instances;
