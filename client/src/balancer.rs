@@ -10,26 +10,19 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use http::{Request, Response};
 use http_body_util::BodyExt;
-use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 use trimtab_client_core::explain::Explanation;
-use trimtab_client_core::watch::subscriptions::{Source, ViewState};
+use trimtab_client_core::watch::subscriptions::Source;
 
 use crate::call::{CallOptions, RetryPolicy, call};
 use crate::client_inner::ClientInner;
 use crate::endpoint::context::Protocol;
-use crate::endpoint_picker::EndpointPicker;
 use crate::error::Error;
+use crate::first_view::wait_for_route;
 use crate::service::ServiceChannel;
 use crate::tls::PeerVerification;
-
-/// How long to wait for the registry before logging a warning.
-const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_secs(5);
-
-/// How long `connect` waits for the registry. Matches gRPC's connect timeout.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A load-balanced gRPC channel to one service.
 ///
@@ -72,7 +65,6 @@ pub struct BalancerBuilder {
     pub(crate) keepalive: Option<Duration>,
     verification: Option<PeerVerification>,
     pub(crate) options: CallOptions,
-    has_retry_policy: bool,
     /// Whether `untrusted_requests` was set explicitly.
     pub(crate) has_trust_setting: bool,
 }
@@ -147,7 +139,6 @@ impl BalancerBuilder {
             keepalive: None,
             verification: None,
             options: CallOptions::default(),
-            has_retry_policy: false,
             has_trust_setting: false,
         }
     }
@@ -177,7 +168,6 @@ impl BalancerBuilder {
     /// Sets the retry policy for idempotent requests. This doesn't mark any request as idempotent.
     pub fn retry(mut self, policy: RetryPolicy) -> Self {
         self.options.retry = Arc::new(policy);
-        self.has_retry_policy = true;
         self
     }
 
@@ -288,57 +278,11 @@ impl BalancerBuilder {
     /// - [`Error::Unauthenticated`] if a certificate is rejected or only one side uses TLS.
     pub async fn connect(self) -> Result<Balancer, Error> {
         let channel = self.http2_channel()?;
-        self.wait_for_route(&channel).await?;
+        wait_for_route(&self.client, &channel).await?;
         Ok(Balancer {
             channel,
             options: self.options,
         })
-    }
-
-    /// Like [`connect_lazy`](Self::connect_lazy), but for protocols other than gRPC and HTTP.
-    ///
-    /// The returned picker selects an endpoint for each request, which your application then sends
-    /// itself. An endpoint counts as connected once a TCP probe succeeds.
-    ///
-    /// # Errors
-    ///
-    /// Fails in the same cases as [`connect_lazy`](Self::connect_lazy). Also returns
-    /// [`Error::Invalid`] if any option is set other than `timeout` and `wait_for_ready`, which are
-    /// the only ones a picker supports.
-    pub fn connect_picker_lazy(self) -> Result<EndpointPicker, Error> {
-        Ok(EndpointPicker::new(self.picker_channel()?, &self.options))
-    }
-
-    /// Like [`connect_picker_lazy`](Self::connect_picker_lazy), but waits up to 20 seconds for the
-    /// route.
-    ///
-    /// # Errors
-    ///
-    /// See [`connect_picker_lazy`](Self::connect_picker_lazy) and [`connect`](Self::connect).
-    pub async fn connect_picker(self) -> Result<EndpointPicker, Error> {
-        let channel = self.picker_channel()?;
-        self.wait_for_route(&channel).await?;
-        Ok(EndpointPicker::new(channel, &self.options))
-    }
-
-    fn picker_channel(&self) -> Result<Arc<ServiceChannel>, Error> {
-        let unsupported = [
-            ("idempotent", self.options.idempotent),
-            ("retry", self.has_retry_policy),
-            ("untrusted_requests", self.has_trust_setting),
-            ("hedge_after", self.options.hedge_after.is_some()),
-            ("keepalive_time", self.keepalive.is_some()),
-            ("identity or tls_ca", self.verification.is_some()),
-        ];
-        if let Some((setting, _)) = unsupported.iter().find(|(_, is_set)| *is_set) {
-            return Err(Error::invalid(format!(
-                "the picker for {} cannot apply {setting}, because your application sends the \
-                 requests; remove that setting",
-                self.service
-            )));
-        }
-
-        self.channel(Protocol::Tcp)
     }
 
     pub(crate) fn http2_channel(&self) -> Result<Arc<ServiceChannel>, Error> {
@@ -350,72 +294,6 @@ impl BalancerBuilder {
     pub(crate) fn channel(&self, protocol: Protocol) -> Result<Arc<ServiceChannel>, Error> {
         self.client
             .channel(&self.service, protocol, self.verification.as_ref())
-    }
-
-    /// Waits until the first view is in use, failing if the service isn't registered.
-    async fn wait_for_route(&self, channel: &ServiceChannel) -> Result<(), Error> {
-        let state = tokio::select! {
-            state = self.first_view(channel) => state?,
-            error = channel.subscription().wait_for_auth_error() => {
-                // Authentication with the registry failed, so the cache is the only other source.
-                self.cached_view(channel).await.ok_or(error)?
-            }
-            () = sleep(CONNECT_TIMEOUT) => return Err(self.view_timeout_error(CONNECT_TIMEOUT)),
-        };
-
-        if let ViewState::Absent { revision, .. } = state {
-            return Err(Error::NotFound(
-                format!(
-                    "service {:?} is not registered as of revision {revision}; use connect_lazy if \
-                 it may start later",
-                    self.service
-                )
-                .into(),
-            ));
-        }
-
-        channel.wait_for_first_picker().await;
-        Ok(())
-    }
-
-    /// Waits indefinitely for a view from the registry or the cache.
-    async fn first_view(&self, channel: &ServiceChannel) -> Result<ViewState, Error> {
-        let mut view_state = channel.subscription().view_state();
-        let is_known = |state: &ViewState| !matches!(state, ViewState::Unknown);
-        let first_view = view_state.wait_for(is_known);
-        if timeout(SLOW_CONNECT_THRESHOLD, first_view).await.is_err() {
-            tracing::warn!(
-                service = self.service,
-                replicas = self.endpoints(),
-                "the registry is not responding; still waiting for the first view"
-            );
-        }
-
-        let result = view_state.wait_for(is_known).await;
-        result.map(|state| state.clone()).map_err(|_| Error::Closed)
-    }
-
-    /// Loads the cached view immediately, without waiting for the registry.
-    async fn cached_view(&self, channel: &ServiceChannel) -> Option<ViewState> {
-        self.client.use_cached_view(channel.service()).await;
-        let state = channel.subscription().view_state().borrow().clone();
-        (!matches!(state, ViewState::Unknown)).then_some(state)
-    }
-
-    fn view_timeout_error(&self, limit: Duration) -> Error {
-        Error::DeadlineExceeded {
-            waiting_for: format!(
-                "the first view of {} from any of {}",
-                self.service,
-                self.endpoints()
-            ),
-            after: limit,
-        }
-    }
-
-    fn endpoints(&self) -> String {
-        let endpoints: Vec<&str> = self.client.replicas().endpoints().collect();
-        endpoints.join(", ")
     }
 }
 

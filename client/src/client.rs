@@ -10,6 +10,7 @@ use trimtab_client_core::caller_info::CallerInfo;
 use crate::balancer::BalancerBuilder;
 use crate::client_inner::ClientInner;
 use crate::endpoint::open_connections::CONNECTIONS_SOFT_LIMIT;
+use crate::endpoint_picker::PickerBuilder;
 use crate::environment::{self, setting};
 use crate::error::Error;
 use crate::http_client::HttpBuilder;
@@ -110,6 +111,13 @@ impl Client {
     /// Returns a builder for an HTTP client. See [`http_client`](crate::http_client).
     pub fn http(&self) -> HttpBuilder {
         HttpBuilder::new(Arc::clone(&self.inner))
+    }
+
+    /// Returns a builder for an [`EndpointPicker`](crate::EndpointPicker), for protocols other than
+    /// gRPC and HTTP. See [`service`](Self::service) for valid names.
+    pub fn picker(&self, service: impl Into<String>) -> PickerBuilder {
+        let service = service.into().to_ascii_lowercase();
+        PickerBuilder::new(Arc::clone(&self.inner), service)
     }
 
     /// Returns a builder for an [`Instance`](crate::Instance) that serves `service` with tonic or

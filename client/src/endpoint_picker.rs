@@ -10,22 +10,25 @@ use trimtab_client_core::balance::endpoint::Connection as _;
 use trimtab_client_core::explain::Explanation;
 use trimtab_client_core::sticky::{Affinity, Bucket, StickyKey};
 
-use crate::call::CallOptions;
+use crate::client_inner::ClientInner;
+use crate::endpoint::context::Protocol;
 use crate::endpoint::{InFlight, Outcome};
 use crate::error::Error;
+use crate::first_view::wait_for_route;
 use crate::service::ServiceChannel;
 
 /// Selects endpoints for requests that your application sends itself. Cheap to clone.
 ///
 /// Selection works as in a [`Balancer`](crate::Balancer), except that routing rules don't apply,
-/// since the picker never sees the request.
+/// since the picker never sees the request. An endpoint counts as connected once a TCP probe
+/// succeeds.
 ///
 /// Pick an endpoint, send your request, and then report the outcome:
 ///
 /// ```no_run
 /// # async fn query(address: &str) -> std::io::Result<()> { Ok(()) }
 /// # async fn caller(client: trimtab_client::Client) -> Result<(), trimtab_client::Error> {
-/// let databases = client.service("database").connect_picker().await?;
+/// let databases = client.picker("database").connect().await?;
 /// let endpoint = databases.pick().await?;
 /// match query(endpoint.address()).await {
 ///     Ok(()) => endpoint.success(),
@@ -37,6 +40,16 @@ use crate::service::ServiceChannel;
 #[derive(Clone)]
 pub struct EndpointPicker {
     channel: Arc<ServiceChannel>,
+    wait_for_ready: bool,
+    timeout: Option<Duration>,
+}
+
+/// Configures an [`EndpointPicker`]. Created by [`Client::picker`](crate::Client::picker).
+#[derive(Debug, Clone)]
+#[must_use = "call connect_lazy() or connect() to get the picker"]
+pub struct PickerBuilder {
+    client: Arc<ClientInner>,
+    service: String,
     wait_for_ready: bool,
     timeout: Option<Duration>,
 }
@@ -64,19 +77,10 @@ pub struct PickedEndpoint {
 // === impl EndpointPicker ===
 
 impl EndpointPicker {
-    pub(crate) fn new(channel: Arc<ServiceChannel>, options: &CallOptions) -> Self {
-        Self {
-            channel,
-            wait_for_ready: options.wait_for_ready,
-            timeout: options.timeout,
-        }
-    }
-
     /// Picks an endpoint for the next request.
     ///
-    /// [`wait_for_ready`](crate::BalancerBuilder::wait_for_ready) and
-    /// [`timeout`](crate::BalancerBuilder::timeout) control whether and how long this waits for
-    /// one.
+    /// [`PickerBuilder::wait_for_ready`] and [`PickerBuilder::timeout`] control whether and how
+    /// long this waits for one.
     ///
     /// # Errors
     ///
@@ -144,6 +148,61 @@ impl fmt::Debug for EndpointPicker {
         f.debug_struct("EndpointPicker")
             .field("service", self.channel.service())
             .finish_non_exhaustive()
+    }
+}
+
+// === impl PickerBuilder ===
+
+impl PickerBuilder {
+    pub(crate) fn new(client: Arc<ClientInner>, service: String) -> Self {
+        Self {
+            client,
+            service,
+            wait_for_ready: false,
+            timeout: None,
+        }
+    }
+
+    /// Sets whether a pick waits for a connected instance. By default, it fails immediately if no
+    /// instance is reachable.
+    ///
+    /// If you enable this, also set a [`timeout`](Self::timeout).
+    pub fn wait_for_ready(mut self, wait: bool) -> Self {
+        self.wait_for_ready = wait;
+        self
+    }
+
+    /// Limits how long a pick waits for an endpoint. There is no limit by default.
+    ///
+    /// The timeout doesn't apply to the request that you then send.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
+    /// Creates the picker without waiting for the registry or the service.
+    ///
+    /// # Errors
+    ///
+    /// See [`BalancerBuilder::connect_lazy`](crate::BalancerBuilder::connect_lazy).
+    pub fn connect_lazy(self) -> Result<EndpointPicker, Error> {
+        Ok(EndpointPicker {
+            channel: self.client.channel(&self.service, Protocol::Tcp, None)?,
+            wait_for_ready: self.wait_for_ready,
+            timeout: self.timeout,
+        })
+    }
+
+    /// Creates the picker and waits for the service's route.
+    ///
+    /// # Errors
+    ///
+    /// See [`BalancerBuilder::connect`](crate::BalancerBuilder::connect).
+    pub async fn connect(self) -> Result<EndpointPicker, Error> {
+        let client = Arc::clone(&self.client);
+        let picker = self.connect_lazy()?;
+        wait_for_route(&client, &picker.channel).await?;
+        Ok(picker)
     }
 }
 

@@ -105,8 +105,8 @@
 //!
 //! # Other protocols
 //!
-//! [`BalancerBuilder::connect_picker_lazy`] selects endpoints for requests that you send yourself,
-//! and [`Client::register`] registers a server that has its own listener.
+//! [`Client::picker`] selects endpoints for requests that you send yourself, and
+//! [`Client::register`] registers a server that has its own listener.
 //!
 //! # Metrics and traces
 //!
@@ -142,6 +142,7 @@ mod endpoint;
 mod endpoint_picker;
 mod environment;
 mod error;
+mod first_view;
 mod instance;
 mod local_release;
 mod metrics;
@@ -160,7 +161,7 @@ pub use trimtab_client_core::{explain, policy};
 pub use balancer::{Balancer, BalancerBuilder, ViewSource};
 pub use call::{Deadline, Idempotent, PickInfo, RetryPolicy};
 pub use client::{Client, ClientBuilder};
-pub use endpoint_picker::{EndpointPicker, PickedEndpoint};
+pub use endpoint_picker::{EndpointPicker, PickedEndpoint, PickerBuilder};
 pub use error::{AttemptError, AttemptErrors, Error, ErrorDetails, Reason, Rejection};
 pub use instance::{Instance, InstanceBuilder, ReadinessHandle, Shutdown};
 pub use registration::{

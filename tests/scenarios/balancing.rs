@@ -225,7 +225,7 @@ async fn drained_instance_receives_no_traffic_after_all_acks() {
         .adjust("catalog", &instances[0].0, Adjustment::Undrain)
         .await;
     // The picker only uses connected endpoints, so allow time to reconnect.
-    let picker = client.service("catalog").connect_picker().await;
+    let picker = client.picker("catalog").connect().await;
     let picker = picker.expect("known");
     let pick = async || picker.pick().await.expect("an instance");
     let is_back = |picked: &PickedEndpoint| picked.instance_id() == instances[0].0;
@@ -260,7 +260,7 @@ async fn in_flight_request_blocks_teardown_across_replica_failover() {
     let mut cluster = Cluster::start(3).await;
     let _instances = instances(&cluster, &[("v1", 1), ("v2", 1)]).await;
     let client = Client::new(&cluster.endpoints()).expect("valid");
-    let picker = client.service("catalog").connect_picker().await;
+    let picker = client.picker("catalog").connect().await;
     let picker = picker.expect("known");
     let call = picker.pick().await.expect("an available instance");
     cluster.shift("catalog", &[("v2", 10_000)]).await;

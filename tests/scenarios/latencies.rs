@@ -92,11 +92,7 @@ async fn client_crate_reports_latencies_and_failures() {
         .register_at(1, "catalog", "v1", "a", &instance.address())
         .await;
     let client = Client::new(&cluster.endpoints()).expect("valid");
-    let picker = client
-        .service("catalog")
-        .connect_picker()
-        .await
-        .expect("known");
+    let picker = client.picker("catalog").connect().await.expect("known");
     let requests = (0..REQUESTS).map(|number| {
         let picker = picker.clone();
         tokio::spawn(async move {

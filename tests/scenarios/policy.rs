@@ -191,11 +191,7 @@ async fn running_caller_applies_a_new_policy() {
         cluster.register_at(1, "catalog", "v1", id, &address).await;
     }
     let client = Client::new(&cluster.endpoints()).expect("valid");
-    let picker = client
-        .service("catalog")
-        .connect_picker()
-        .await
-        .expect("known");
+    let picker = client.picker("catalog").connect().await.expect("known");
     eventually(
         "calls to all instances",
         async || picks(&picker, REQUESTS, None).await,

@@ -44,7 +44,7 @@ fn names_preserve_case_and_lookups_ignore_it() {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let client = Client::builder().caller_id(&id).zone("AZ1");
         let client = client.endpoints(&registry.endpoints()).build().unwrap();
-        let _picker = client.service(by_name).connect_picker().await.unwrap();
+        let _picker = client.picker(by_name).connect().await.unwrap();
     });
 
     let other = registry.run(&[

@@ -24,7 +24,7 @@
 //! let revision = registry.publish(catalog)?;
 //!
 //! let client = Client::new(&registry.endpoint())?;
-//! let picker = client.service("catalog").connect_picker().await?;
+//! let picker = client.picker("catalog").connect().await?;
 //! assert_eq!(picker.pick().await?.instance_id(), "i1");
 //!
 //! // The caller acknowledges the revision.

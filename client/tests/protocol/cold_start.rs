@@ -51,7 +51,7 @@ fn has_view(balancer: &Balancer, revision: u64, source: ViewSource) -> bool {
 /// Asserts that no cached view is used. This isn't racy, because `pick` waits much longer for its
 /// first view than it takes to read the cache.
 async fn assert_has_no_view(client: &Client) {
-    let picker = client.service("catalog").connect_picker_lazy().unwrap();
+    let picker = client.picker("catalog").connect_lazy().unwrap();
     let error = picker.pick().await.unwrap_err();
     assert!(matches!(error, Error::NoInstance { .. }), "{error}");
     assert!(

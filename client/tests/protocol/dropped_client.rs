@@ -46,7 +46,7 @@ async fn dropped_client_leaks_no_tasks_or_streams() {
             .connect()
             .await
             .unwrap();
-        let picker = client.service("catalog").connect_picker().await.unwrap();
+        let picker = client.picker("catalog").connect().await.unwrap();
         let absent = client.service("nothing").connect_lazy().unwrap();
         let registration = client.register("other", "v1", "127.0.0.1:1");
         let registration = registration.start().await.unwrap();
@@ -111,8 +111,8 @@ fn waiting_request_fails_when_the_client_runtime_shuts_down() {
     let client_runtime = Runtime::new().unwrap();
     let picker = client_runtime.block_on(async {
         let client = Client::new(&unused_address().to_string()).unwrap();
-        let catalog = client.service("catalog").wait_for_ready(true);
-        catalog.connect_picker_lazy().unwrap()
+        let catalog = client.picker("catalog").wait_for_ready(true);
+        catalog.connect_lazy().unwrap()
     });
 
     Runtime::new().unwrap().block_on(async {

@@ -320,10 +320,6 @@ async fn unsupported_urls_and_settings_are_rejected() {
 
     let pinged = client.service("catalog").keepalive_time(WAIT_TIMEOUT);
     assert!(matches!(
-        pinged.clone().connect_picker_lazy(),
-        Err(Error::Invalid(_))
-    ));
-    assert!(matches!(
         client.http().service(pinged).build_service(),
         Err(Error::Invalid(_))
     ));

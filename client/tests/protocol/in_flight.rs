@@ -103,7 +103,7 @@ async fn error_response_is_in_flight_until_its_last_byte() {
 #[tokio::test(flavor = "multi_thread")]
 async fn picked_endpoint_is_in_flight_after_its_picker_was_dropped() {
     let download = Download::start(StatusCode::OK).await;
-    let picker = download.client.service("catalog").connect_picker();
+    let picker = download.client.picker("catalog").connect();
     let endpoint = picker.await.unwrap().pick().await.unwrap();
     until_in_flight(&download.cluster, 1).await;
     endpoint.success();
@@ -120,7 +120,7 @@ async fn endpoint_is_withdrawn_before_the_change_is_acknowledged() {
         cluster.register_at(1, "catalog", group, id, &address).await;
     }
     let client = Client::new(&cluster.endpoints()).unwrap();
-    let picker = client.service("catalog").connect_picker().await.unwrap();
+    let picker = client.picker("catalog").connect().await.unwrap();
     let mut old = picker.pick().await.unwrap();
     old.established();
     cluster.shift("catalog", &[("v1", 10), ("v2", 9_990)]).await;

@@ -233,7 +233,7 @@ async fn request_to_empty_service_fails_unless_wait_for_ready_is_set() {
         .state
         .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], Vec::new()));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let short_timeout = client.service("catalog").connect_picker().await.unwrap();
+    let short_timeout = client.picker("catalog").connect().await.unwrap();
     let error = short_timeout.pick().await.unwrap_err();
     assert!(
         matches!(&error, Error::NoInstance { known: 0, .. }),
@@ -241,9 +241,9 @@ async fn request_to_empty_service_fails_unless_wait_for_ready_is_set() {
     );
 
     let patient = client
-        .service("catalog")
+        .picker("catalog")
         .wait_for_ready(true)
-        .connect_picker()
+        .connect()
         .await
         .unwrap();
     let waiting = tokio::spawn(async move { patient.pick().await.map(|p| p.address().to_owned()) });
@@ -345,7 +345,7 @@ async fn picker_avoids_an_endpoint_reported_as_unreachable() {
         .state
         .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], ready(&v1)));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let picker = client.service("catalog").connect_picker().await.unwrap();
+    let picker = client.picker("catalog").connect().await.unwrap();
     let found = picked_at(&picker, "v1-0").await;
     v1[0].kill();
     found.unreachable();

@@ -66,7 +66,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
         .unwrap();
     let bucket = request_bucket(requested).unwrap();
     assert_eq!(send(&balancer, &bucket).await, groups[&7]);
-    let picker = client.service("catalog").connect_picker().await.unwrap();
+    let picker = client.picker("catalog").connect().await.unwrap();
     let picked = picker.pick_for_key(&keys[7]).await.unwrap();
     assert_eq!(
         (picked.group(), picked.bucket()),
