@@ -19,6 +19,7 @@ use trimtab_client_core::watch::subscriptions::Source;
 use crate::call::{CallOptions, RetryPolicy, call};
 use crate::client_inner::ClientInner;
 use crate::endpoint::context::Protocol;
+use crate::endpoint::http2::Http2Settings;
 use crate::error::Error;
 use crate::first_view::wait_for_route;
 use crate::service::ServiceChannel;
@@ -62,7 +63,7 @@ pub enum ViewSource {
 pub struct BalancerBuilder {
     client: Arc<ClientInner>,
     pub(crate) service: String,
-    pub(crate) keepalive: Option<Duration>,
+    pub(crate) http2: Http2Settings,
     verification: Option<PeerVerification>,
     pub(crate) options: CallOptions,
     /// Whether `untrusted_requests` was set explicitly.
@@ -136,7 +137,7 @@ impl BalancerBuilder {
         Self {
             client,
             service,
-            keepalive: None,
+            http2: Http2Settings::default(),
             verification: None,
             options: CallOptions::default(),
             has_trust_setting: false,
@@ -218,7 +219,30 @@ impl BalancerBuilder {
     /// By default, gRPC servers in C++, Python, Go and Java close the connection with
     /// `too_many_pings` if pinged more often than every 5 minutes.
     pub fn keepalive_time(mut self, interval: Duration) -> Self {
-        self.keepalive = Some(interval);
+        self.http2.keepalive = Some(interval);
+        self
+    }
+
+    /// Sets how many bytes of one response an instance may send ahead of the application's reads.
+    ///
+    /// This is HTTP/2's stream window, which defaults to 2 MiB. The size is clamped to between 1
+    /// and 2³¹ − 1.
+    pub fn initial_stream_window_size(mut self, bytes: impl Into<Option<u32>>) -> Self {
+        self.http2.stream_window = bytes.into();
+        self
+    }
+
+    /// Like [`initial_stream_window_size`](Self::initial_stream_window_size), but for all responses
+    /// on a connection combined. Defaults to 5 MiB.
+    pub fn initial_connection_window_size(mut self, bytes: impl Into<Option<u32>>) -> Self {
+        self.http2.connection_window = bytes.into();
+        self
+    }
+
+    /// Sets whether HTTP/2 windows adapt to each connection's bandwidth and latency, overriding
+    /// both window sizes. Disabled by default.
+    pub fn http2_adaptive_window(mut self, enabled: bool) -> Self {
+        self.http2.adaptive_window = enabled;
         self
     }
 
@@ -286,9 +310,7 @@ impl BalancerBuilder {
     }
 
     pub(crate) fn http2_channel(&self) -> Result<Arc<ServiceChannel>, Error> {
-        self.channel(Protocol::Http2 {
-            keepalive: self.keepalive,
-        })
+        self.channel(Protocol::Http2(self.http2))
     }
 
     pub(crate) fn channel(&self, protocol: Protocol) -> Result<Arc<ServiceChannel>, Error> {

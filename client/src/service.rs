@@ -357,7 +357,7 @@ impl Shared {
 
             let stream = match self.context.protocol {
                 Protocol::Tcp | Protocol::Http1 { .. } => None,
-                Protocol::Http2 { .. } => match endpoint.connection.acquire_stream() {
+                Protocol::Http2(_) => match endpoint.connection.acquire_stream() {
                     Some(stream) => Some(stream),
                     None => {
                         // Another request took the last stream, so pick again. Stay in the same

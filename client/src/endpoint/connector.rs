@@ -14,7 +14,7 @@ use tower::ServiceExt;
 use crate::connect_timeout::ConnectTimeout;
 use crate::endpoint::context::{ConnectionContext, Protocol};
 use crate::endpoint::error::ConnectError;
-use crate::endpoint::http2::{self, Http2Connection};
+use crate::endpoint::http2::{self, Http2Connection, Http2Settings};
 use crate::endpoint::resolver::Resolver;
 use crate::tls::ClientStream;
 
@@ -59,7 +59,7 @@ impl Connector {
         tcp.set_keepalive_interval(Some(TCP_KEEPALIVE));
         #[cfg(target_os = "linux")]
         tcp.set_tcp_user_timeout(match context.protocol {
-            Protocol::Http2 { .. } => Some(HTTP2_USER_TIMEOUT),
+            Protocol::Http2(_) => Some(HTTP2_USER_TIMEOUT),
             Protocol::Http1 {
                 tcp_user_timeout, ..
             } => tcp_user_timeout,
@@ -123,7 +123,7 @@ impl Connector {
         let identity = self.tls_identity.as_ref();
         let alpn = match self.context.protocol {
             Protocol::Http1 { .. } => "http/1.1",
-            Protocol::Http2 { .. } | Protocol::Tcp => "h2",
+            Protocol::Http2(_) | Protocol::Tcp => "h2",
         };
         Ok(self
             .context
@@ -142,11 +142,11 @@ impl Connector {
 
     pub(super) async fn connect_http2(
         &self,
-        keepalive: Option<Duration>,
+        settings: Http2Settings,
         received_data: &Arc<AtomicBool>,
     ) -> Result<Http2Connection, ConnectError> {
         let stream = self.connect_verified_stream().await?;
-        Ok(http2::open(stream, keepalive, received_data).await?)
+        Ok(http2::open(stream, settings, received_data).await?)
     }
 
     /// Opens a new HTTP/2 connection as a probe. Returns `true` if the server stays silent.
@@ -157,7 +157,7 @@ impl Connector {
         let _permit = self.context.connect_permits.acquire().await;
         let received_data = Arc::default();
         tokio::select! {
-            _ = self.connect_http2(None, &received_data) => false,
+            _ = self.connect_http2(Http2Settings::default(), &received_data) => false,
             () = sleep_in_steps(PROBE_TIMEOUT.max(self.timeout.get())) => true,
         }
     }

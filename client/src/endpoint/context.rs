@@ -8,6 +8,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::endpoint::error::ConnectError;
+use crate::endpoint::http2::Http2Settings;
 use crate::endpoint::open_connections::{CONNECTIONS_SOFT_LIMIT, DrainingEndpoints};
 use crate::endpoint::stream_queue::StreamQueue;
 use crate::tls::InstanceTls;
@@ -23,10 +24,7 @@ const LOOKUPS_MAX: usize = 32;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Protocol {
     /// Connections are opened in advance.
-    Http2 {
-        /// The ping interval, if pings are enabled.
-        keepalive: Option<Duration>,
-    },
+    Http2(Http2Settings),
     /// Connections are opened on demand. An endpoint counts as connected once a probe succeeds, and
     /// stays that way until a request fails to connect.
     Http1 {

@@ -17,6 +17,22 @@ use crate::endpoint::error::CloseReason;
 use crate::endpoint::yielding_stream::YieldingStream;
 use crate::tls::ClientStream;
 
+/// The largest flow control window (RFC 9113, section 6.9.1).
+const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
+
+/// Connection settings that only apply to HTTP/2.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Http2Settings {
+    /// The ping interval, if pings are enabled.
+    pub(crate) keepalive: Option<Duration>,
+    /// In bytes, or `None` for hyper's default.
+    pub(crate) stream_window: Option<u32>,
+    /// In bytes, or `None` for hyper's default.
+    pub(crate) connection_window: Option<u32>,
+    /// Overrides both window sizes.
+    pub(crate) adaptive_window: bool,
+}
+
 /// The transport handed to hyper, which invokes a callback on every read.
 type Io = TokioIo<InspectReader<YieldingStream<ClientStream>, Box<dyn FnMut(&[u8]) + Send>>>;
 
@@ -42,7 +58,7 @@ pub(crate) struct ConnectionExecutor {
 /// proves that it's alive. `received_data` is set on every read from the connection.
 pub(crate) async fn open(
     stream: ClientStream,
-    keepalive: Option<Duration>,
+    settings: Http2Settings,
     received_data: &Arc<AtomicBool>,
 ) -> Result<Http2Connection, CloseReason> {
     let (first_read_tx, first_read_rx) = oneshot::channel();
@@ -65,7 +81,15 @@ pub(crate) async fn open(
     // hyper only sends pings while requests are in flight.
     builder
         .timer(TokioTimer::new())
-        .keep_alive_interval(keepalive);
+        .keep_alive_interval(settings.keepalive);
+
+    // h2 panics on an oversized window, and an empty one would stall every response.
+    let clamp = |window: Option<u32>| window.map(|bytes| bytes.clamp(1, WINDOW_BYTES_MAX));
+    builder
+        .initial_stream_window_size(clamp(settings.stream_window))
+        .initial_connection_window_size(clamp(settings.connection_window))
+        .adaptive_window(settings.adaptive_window);
+
     let (sender, mut connection) = builder.handshake(stream).await?;
 
     tokio::select! {

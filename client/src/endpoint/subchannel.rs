@@ -72,7 +72,7 @@ impl Subchannel {
         context: Arc<ConnectionContext>,
     ) -> Arc<Self> {
         let stats = Arc::new(EndpointStats::default());
-        if let Protocol::Http2 { .. } = context.protocol {
+        if let Protocol::Http2(_) = context.protocol {
             stats.set_free_streams(0);
         }
 
@@ -83,7 +83,7 @@ impl Subchannel {
         };
         let idle_timeout = match context.protocol {
             Protocol::Http1 { idle_timeout, .. } => idle_timeout,
-            Protocol::Http2 { .. } | Protocol::Tcp => Duration::ZERO,
+            Protocol::Http2(_) | Protocol::Tcp => Duration::ZERO,
         };
         let http2 = ConnectionSet::new(Arc::clone(&stats), Arc::clone(&context.stream_queue));
         let subchannel = Arc::new(Self {

@@ -21,6 +21,7 @@ use crate::call::response_body::ResponseBody;
 use crate::call::{CallOptions, call};
 use crate::client_inner::ClientInner;
 use crate::endpoint::context::Protocol;
+use crate::endpoint::http2::Http2Settings;
 use crate::error::Error;
 use crate::propagation::copy_missing;
 use crate::service::ServiceChannel;
@@ -193,9 +194,10 @@ impl Settings {
     fn build_target(&self, builder: &BalancerBuilder) -> Result<Target, Error> {
         let channel = if self.uses_http2 {
             builder.http2_channel()?
-        } else if builder.keepalive.is_some() {
+        } else if builder.http2 != Http2Settings::default() {
             return Err(Error::invalid(format!(
-                "keepalive_time for {} requires HTTP/2; remove it, or set http2_prior_knowledge",
+                "the keepalive and window settings for {} require HTTP/2; remove them, or set \
+                 http2_prior_knowledge",
                 builder.service
             )));
         } else {

@@ -11,6 +11,7 @@ mod dropped_client;
 mod end_users;
 mod fake_registry;
 mod faulty_registry;
+mod flow_control;
 mod http_requests;
 mod in_flight;
 mod peer_addresses;

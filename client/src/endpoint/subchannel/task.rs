@@ -59,7 +59,7 @@ impl Subchannel {
 
         let maintenance = async {
             match self.context.protocol {
-                Protocol::Http2 { .. } => self.detect_hangs().await,
+                Protocol::Http2(_) => self.detect_hangs().await,
                 Protocol::Http1 { .. } => self.http1.close_idle().await,
                 Protocol::Tcp => pending().await,
             }
@@ -134,10 +134,10 @@ impl Subchannel {
         match self.context.protocol {
             Protocol::Tcp => drop(self.connector.connect_tcp().await?),
             Protocol::Http1 { .. } => drop(self.connector.connect_verified_stream().await?),
-            Protocol::Http2 { keepalive } => {
+            Protocol::Http2(settings) => {
                 let connection = self
                     .connector
-                    .connect_http2(keepalive, &self.received_data)
+                    .connect_http2(settings, &self.received_data)
                     .await?;
                 self.http2.add(connection);
             }
@@ -147,7 +147,7 @@ impl Subchannel {
 
     /// Waits until the endpoint is lost, adding HTTP/2 connections whenever all streams are in use.
     async fn wait_for_disconnect(&self) -> CloseReason {
-        if !matches!(self.context.protocol, Protocol::Http2 { .. }) {
+        if !matches!(self.context.protocol, Protocol::Http2(_)) {
             while self.stats.is_connected() {
                 self.wake.notified().await;
             }

@@ -82,7 +82,7 @@ async fn http1_response_restores_an_endpoint_whose_probe_is_stuck() {
 #[tokio::test]
 async fn reconnects_back_off_when_goaway_refuses_every_stream() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let channel = channel_to(&listener, Protocol::Http2 { keepalive: None });
+    let channel = channel_to(&listener, Protocol::Http2(Default::default()));
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
             tokio::spawn(refuse_streams(socket));
