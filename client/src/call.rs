@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
 use http::header::USER_AGENT;
 use http::{Method, Request, Response, StatusCode, request};
 use http_body::Body as _;
@@ -31,8 +32,8 @@ pub use crate::call::retry::RetryPolicy;
 use crate::endpoint::failure::Failure;
 use crate::endpoint::http1::SocketClosed;
 use crate::endpoint::{Endpoint, InFlight, Outcome};
-use crate::error::Error;
 use crate::propagation::Propagated;
+use crate::request_error::{RequestError, RequestErrorKind};
 use crate::service::ServiceChannel;
 use crate::user_agent::AGENT;
 
@@ -101,7 +102,7 @@ pub(crate) struct CallOptions {
 /// The most recent failure, which is returned if no later attempt succeeds.
 enum LastFailure {
     Response(Box<FailedResponse>),
-    Error(Error),
+    Error(RequestError),
 }
 
 /// A response with a retryable status, and the attempt that received it.
@@ -143,7 +144,7 @@ pub(crate) fn call(
     channel: Arc<ServiceChannel>,
     mut options: CallOptions,
     request: Request<Body>,
-) -> impl Future<Output = Result<Response<ResponseBody>, Error>> + Send {
+) -> impl Future<Output = Result<Response<ResponseBody>, RequestError>> + Send {
     let (mut head, body) = request.into_parts();
     Propagated::add_current_to(&mut head.headers);
     head.headers.entry(USER_AGENT).or_insert(AGENT);
@@ -163,6 +164,7 @@ pub(crate) fn call(
         service = &**channel.service(),
         path = head.uri.path()
     );
+    let uri = head.uri.clone();
     // Box the `Call`, which is so large that moving it would cost as much as picking an endpoint.
     let call = Box::new(Call {
         deadline: CallDeadline::earliest(&head.headers, deadline, options.timeout),
@@ -182,18 +184,19 @@ pub(crate) fn call(
         failed_endpoint: None,
     });
 
-    call.run().instrument(span)
+    let response = call.run().map_err(move |error| error.with_url(&uri));
+    response.instrument(span)
 }
 
 // === impl Call ===
 
 impl Call {
-    async fn run(mut self: Box<Self>) -> Result<Response<ResponseBody>, Error> {
+    async fn run(mut self: Box<Self>) -> Result<Response<ResponseBody>, RequestError> {
         self.channel.check_running()?;
 
         // Some servers, such as Node.js, close the connection instead of rejecting the request.
         if self.options.is_untrusted && self.head.method == Method::CONNECT {
-            return Err(Error::invalid(
+            return Err(RequestError::invalid(
                 "CONNECT requests from end users are not forwarded; see \
                  BalancerBuilder::untrusted_requests",
             ));
@@ -249,7 +252,7 @@ impl Call {
     }
 
     /// Waits for an endpoint.
-    async fn pick(&mut self, choice: Option<GroupChoice>) -> Result<InFlight, Error> {
+    async fn pick(&mut self, choice: Option<GroupChoice>) -> Result<InFlight, RequestError> {
         let expires_at = self.deadline.map(|deadline| deadline.expires_at);
         let wait_for_ready = self.options.wait_for_ready;
         let picked = self.channel.pick(
@@ -262,10 +265,9 @@ impl Call {
         );
 
         picked.await.map_err(|error| match self.deadline {
-            Some(deadline) if deadline.expires_at <= Instant::now() => Error::DeadlineExceeded {
-                waiting_for: format!("an instance ({error})"),
-                after: deadline.timeout,
-            },
+            Some(deadline) if deadline.expires_at <= Instant::now() => {
+                RequestError::timeout(deadline.timeout, format!("an instance ({error})"))
+            }
             _ => error,
         })
     }
@@ -296,7 +298,10 @@ impl Call {
                 self.next_attempt_at = self.next_hedge();
             }
             None => {
-                let failure = Failure::new(Outcome::NotSent, "the request could not be sent");
+                let failure = Failure::new(
+                    Outcome::NotSent,
+                    "the address is invalid, or the body was already sent",
+                );
                 self.handle_attempt_failure(in_flight, failure);
             }
         }
@@ -356,12 +361,9 @@ impl Call {
     /// Records an attempt that failed without a response, and schedules a retry if allowed.
     fn handle_attempt_failure(&mut self, in_flight: InFlight, mut failure: Failure) {
         let endpoint = Arc::clone(in_flight.endpoint());
-        self.last_failure = Some(LastFailure::Error(Error::Transport {
-            service: self.channel.service().to_string(),
-            address: endpoint.connection.address().to_string(),
-            reason: failure.reason,
-            source: failure.source,
-        }));
+        let message = self.describe_failure(&endpoint, &failure);
+        let error = RequestError::transport(message, failure.cause);
+        self.last_failure = Some(LastFailure::Error(error));
         if let Some(unsent) = failure.unsent {
             self.body.restore(unsent);
         }
@@ -393,6 +395,19 @@ impl Call {
         } else {
             self.schedule_retry(endpoint);
         }
+    }
+
+    fn describe_failure(&self, endpoint: &Endpoint, failure: &Failure) -> String {
+        let problem = match failure.outcome {
+            Outcome::NotSent => "not delivered to",
+            _ => "no response from",
+        };
+        let service = self.channel.service();
+        let address = endpoint.connection.address();
+        let hint = failure
+            .hint
+            .map_or_else(String::new, |hint| format!(" ({hint})"));
+        format!("{problem} {service} at {address}{hint}")
     }
 
     /// Schedules a retry that doesn't use up an attempt, because `endpoint` never processed the
@@ -511,7 +526,7 @@ impl Call {
         is_allowed
     }
 
-    fn deadline_exceeded(&mut self) -> Error {
+    fn deadline_exceeded(&mut self) -> RequestError {
         let service = self.channel.service();
         let waiting_for = match self.attempts.cancel_on_deadline() {
             Some(endpoint) => {
@@ -523,11 +538,11 @@ impl Call {
         let after = self
             .deadline
             .map_or(Duration::ZERO, |deadline| deadline.timeout);
-        Error::DeadlineExceeded { waiting_for, after }
+        RequestError::timeout(after, waiting_for)
     }
 
     /// Returns the last failure once no attempts remain.
-    fn fail(mut self: Box<Self>) -> Result<Response<ResponseBody>, Error> {
+    fn fail(mut self: Box<Self>) -> Result<Response<ResponseBody>, RequestError> {
         if self.attempt_count == 0 {
             let rule_group = self.channel.rule_group(Some(&self.head));
             self.channel
@@ -545,12 +560,10 @@ impl Call {
                 Ok(self.commit(in_flight, response))
             }
             Some(LastFailure::Error(error)) => Err(error),
-            None => Err(Error::Transport {
-                service: self.channel.service().to_string(),
-                address: String::new(),
-                reason: "the request could not be attempted".to_owned(),
-                source: None,
-            }),
+            None => Err(RequestError::new(
+                RequestErrorKind::Transport,
+                "no attempt could be made",
+            )),
         }
     }
 
@@ -601,7 +614,8 @@ impl Call {
         }
 
         let channel = Arc::clone(&self.channel);
-        let mut body = ResponseBody::new(incoming, &head, channel, in_flight, self.deadline);
+        let uri = std::mem::take(&mut self.head.uri);
+        let mut body = ResponseBody::new(incoming, &head, uri, channel, in_flight, self.deadline);
         if self.options.is_untrusted {
             body.track_pauses();
         }

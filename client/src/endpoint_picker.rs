@@ -15,6 +15,7 @@ use crate::endpoint::context::Protocol;
 use crate::endpoint::{InFlight, Outcome};
 use crate::error::Error;
 use crate::first_view::wait_for_route;
+use crate::request_error::RequestError;
 use crate::service::ServiceChannel;
 
 /// Selects endpoints for requests that your application sends itself. Cheap to clone.
@@ -27,7 +28,7 @@ use crate::service::ServiceChannel;
 ///
 /// ```no_run
 /// # async fn query(address: &str) -> std::io::Result<()> { Ok(()) }
-/// # async fn caller(client: trimtab_client::Client) -> Result<(), trimtab_client::Error> {
+/// # async fn caller(client: trimtab_client::Client) -> Result<(), tower::BoxError> {
 /// let databases = client.picker("database").connect().await?;
 /// let endpoint = databases.pick().await?;
 /// match query(endpoint.address()).await {
@@ -84,11 +85,11 @@ impl EndpointPicker {
     ///
     /// # Errors
     ///
-    /// - [`Error::NoInstance`] if no endpoint became available in time, or 10,000 requests are
-    ///   already waiting.
-    /// - [`Error::Unauthenticated`] if there is no view yet because TLS authentication with the
-    ///   registry failed.
-    pub async fn pick(&self) -> Result<PickedEndpoint, Error> {
+    /// - [`NoInstance`](crate::RequestErrorKind::NoInstance) if no endpoint became available in
+    ///   time, or 10,000 requests are already waiting.
+    /// - [`Unauthenticated`](crate::RequestErrorKind::Unauthenticated) if there is no view yet
+    ///   because TLS authentication with the registry failed.
+    pub async fn pick(&self) -> Result<PickedEndpoint, RequestError> {
         self.pick_with(&Affinity::default()).await
     }
 
@@ -99,7 +100,7 @@ impl EndpointPicker {
     /// # Errors
     ///
     /// See [`pick`](Self::pick).
-    pub async fn pick_for_key(&self, key: &StickyKey) -> Result<PickedEndpoint, Error> {
+    pub async fn pick_for_key(&self, key: &StickyKey) -> Result<PickedEndpoint, RequestError> {
         let affinity = Affinity {
             bucket: None,
             key: Some(key.clone()),
@@ -112,7 +113,7 @@ impl EndpointPicker {
     /// # Errors
     ///
     /// See [`pick`](Self::pick).
-    pub async fn pick_for_bucket(&self, bucket: Bucket) -> Result<PickedEndpoint, Error> {
+    pub async fn pick_for_bucket(&self, bucket: Bucket) -> Result<PickedEndpoint, RequestError> {
         let affinity = Affinity {
             bucket: Some(bucket),
             key: None,
@@ -120,7 +121,7 @@ impl EndpointPicker {
         self.pick_with(&affinity).await
     }
 
-    async fn pick_with(&self, affinity: &Affinity) -> Result<PickedEndpoint, Error> {
+    async fn pick_with(&self, affinity: &Affinity) -> Result<PickedEndpoint, RequestError> {
         self.channel.count_if_unreachable(None, affinity);
 
         let deadline = self

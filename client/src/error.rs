@@ -1,4 +1,4 @@
-//! Error types.
+//! The error type for setup and for requests to the registry.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,7 +7,9 @@ use tonic::{Code, Status};
 use tower::BoxError;
 pub use trimtab_proto::error_details::{ErrorDetails, Reason};
 
-/// An error from a request to the registry or to a service.
+/// An error from setting up a client or an instance, or from a request to the registry.
+///
+/// Requests to services fail with a [`RequestError`](crate::RequestError) instead.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -78,43 +80,6 @@ pub enum Error {
         reason: String,
     },
 
-    /// The service had no instance available to handle the request.
-    #[error(
-        "no instance of {service}{} {}",
-        rule_suffix(rule),
-        no_instance_reason(*known, *not_ready, *without_free_stream, last_error)
-    )]
-    #[non_exhaustive]
-    NoInstance {
-        /// The service name.
-        service: String,
-        /// The number of instances that this process connects to.
-        known: usize,
-        /// How many of the known instances are registered as not ready.
-        not_ready: usize,
-        /// The number of connected endpoints without a free HTTP/2 stream.
-        without_free_stream: usize,
-        /// The last connection error.
-        last_error: Option<String>,
-        /// The rule that matched the request, such as `header x-tester=alice to v42`. If set, the
-        /// counts cover only that rule's group.
-        rule: Option<String>,
-    },
-
-    /// The request failed at the transport level, and the instance may have processed it.
-    #[error("request to {service} at {address} failed: {reason}")]
-    #[non_exhaustive]
-    Transport {
-        /// The service name.
-        service: String,
-        /// The instance's address.
-        address: String,
-        /// A description of the failure, including its causes.
-        reason: String,
-        /// The underlying error, such as a [`hyper::Error`], if there is one.
-        source: Option<BoxError>,
-    },
-
     /// The operation timed out.
     #[error("timed out after {after:.1?} waiting for {waiting_for}")]
     #[non_exhaustive]
@@ -129,16 +94,6 @@ pub enum Error {
     #[error("failed to serve: {}", error_chain(&**.0))]
     Serve(BoxError),
 
-    /// An error from reqwest, such as an invalid request or an undecodable response.
-    #[cfg(feature = "reqwest")]
-    #[error(transparent)]
-    Reqwest(#[from] reqwest::Error),
-
-    /// Another middleware in a `reqwest-middleware` stack returned an error.
-    #[cfg(feature = "reqwest")]
-    #[error(transparent)]
-    Middleware(BoxError),
-
     /// The registry sent an invalid message.
     #[error("the registry sent a malformed {0}")]
     Malformed(String),
@@ -147,45 +102,9 @@ pub enum Error {
     #[error("the client was closed")]
     Closed,
 
-    /// The Tokio runtime in which the client was built has shut down.
-    #[error(
-        "the client's Tokio runtime has shut down; build the client in a runtime that outlives it"
-    )]
-    RuntimeShutDown,
-
     /// Any other status returned by the registry.
     #[error("{} ({:?})", .0.message(), .0.code())]
     Other(Box<Status>),
-}
-
-fn rule_suffix(rule: &Option<String>) -> String {
-    match rule {
-        Some(rule) => format!(" for the rule `{rule}`"),
-        None => String::new(),
-    }
-}
-
-fn no_instance_reason(
-    known: usize,
-    not_ready: usize,
-    without_free_stream: usize,
-    last_error: &Option<String>,
-) -> String {
-    if without_free_stream > 0 {
-        return format!(
-            "has a free stream: {known} known, {without_free_stream} connected with all streams in use"
-        );
-    }
-
-    if known > 0 && not_ready == known {
-        return format!("is ready: {known} known; run `trimtab status SERVICE` to see why");
-    }
-
-    let last_error = match last_error {
-        Some(error) => format!("; last error: {error}"),
-        None => String::new(),
-    };
-    format!("can be reached: {known} known, none connected{last_error}")
 }
 
 /// Why a request was rejected.
@@ -240,16 +159,6 @@ impl Error {
         }
     }
 
-    /// Returns `true` if this error is a timeout.
-    pub fn is_timeout(&self) -> bool {
-        match self {
-            Self::DeadlineExceeded { .. } => true,
-            #[cfg(feature = "reqwest")]
-            Self::Reqwest(error) => error.is_timeout(),
-            _ => false,
-        }
-    }
-
     /// Converts the status that a replica returned for the RPC named `request`.
     #[doc(hidden)]
     pub fn from_status(request: &'static str, status: Status) -> Self {
@@ -280,8 +189,6 @@ impl Error {
             Self::Unavailable { .. }
             | Self::UnknownOutcome { .. }
             | Self::NotReady(_)
-            | Self::NoInstance { .. }
-            | Self::Transport { .. }
             | Self::DeadlineExceeded { .. } => true,
             Self::Other(status) => matches!(
                 status.code(),
@@ -298,49 +205,6 @@ impl From<trimtab_client_core::error::Error> for Error {
             trimtab_client_core::error::Error::Invalid(message) => Self::Invalid(message.into()),
             trimtab_client_core::error::Error::Malformed(message) => Self::Malformed(message),
         }
-    }
-}
-
-/// Recovers this crate's error from a middleware stack, unless another middleware has wrapped it.
-#[cfg(feature = "reqwest")]
-impl From<reqwest_middleware::Error> for Error {
-    fn from(error: reqwest_middleware::Error) -> Self {
-        match error {
-            reqwest_middleware::Error::Reqwest(error) => Self::Reqwest(error),
-            reqwest_middleware::Error::Middleware(error) => error
-                .downcast()
-                .unwrap_or_else(|other| Self::Middleware(other.into())),
-        }
-    }
-}
-
-/// Converts to the [`Status`] that tonic clients return, keeping the original error as its source.
-impl From<Error> for Status {
-    fn from(error: Error) -> Self {
-        let code = match &error {
-            Error::Invalid(_) => Code::InvalidArgument,
-            Error::NotFound(_) => Code::NotFound,
-            Error::Rejected(_) | Error::NotReady(_) => Code::FailedPrecondition,
-            Error::Conflict(_) => Code::Aborted,
-            Error::PermissionDenied(_) => Code::PermissionDenied,
-            Error::Unauthenticated { .. } => Code::Unauthenticated,
-            Error::Unavailable { .. } | Error::NoInstance { .. } | Error::Transport { .. } => {
-                Code::Unavailable
-            }
-            Error::UnknownOutcome { .. } => Code::Unknown,
-            Error::DeadlineExceeded { .. } => Code::DeadlineExceeded,
-            Error::Malformed(_) | Error::Serve(_) => Code::Internal,
-            #[cfg(feature = "reqwest")]
-            Error::Reqwest(error) if error.is_timeout() => Code::DeadlineExceeded,
-            #[cfg(feature = "reqwest")]
-            Error::Reqwest(_) | Error::Middleware(_) => Code::Internal,
-            Error::Closed | Error::RuntimeShutDown => Code::Cancelled,
-            Error::Other(status) => status.code(),
-        };
-
-        let mut status = Status::new(code, error_chain(&error));
-        status.set_source(std::sync::Arc::new(error));
-        status
     }
 }
 
@@ -410,7 +274,6 @@ mod tests {
              (127.0.0.1:7070: connection refused; 127.0.0.1:7071: no quorum)"
         );
         assert!(error.is_transient());
-        assert_eq!(Status::from(error).code(), Code::Unavailable);
     }
 
     #[test]

@@ -41,8 +41,8 @@
 //! a teardown waits for it. Timeouts only apply until the upgrade completes.
 //!
 //! ```no_run
-//! # use trimtab_client::{Error, http_client::ClientWithMiddleware};
-//! # async fn open(http: ClientWithMiddleware, key: String) -> Result<(), Error> {
+//! # use trimtab_client::{RequestError, http_client::ClientWithMiddleware};
+//! # async fn open(http: ClientWithMiddleware, key: String) -> Result<(), RequestError> {
 //! let request = http
 //!     .get("http://chat.trimtab/ws")
 //!     .header("connection", "upgrade")

@@ -148,6 +148,7 @@ mod local_release;
 mod metrics;
 mod open_files;
 mod registration;
+mod request_error;
 mod service;
 mod shutdown;
 mod static_addresses;
@@ -167,4 +168,5 @@ pub use instance::{Instance, InstanceBuilder, ReadinessHandle, Shutdown};
 pub use registration::{
     DRAIN_TIMEOUT, Drained, Protocol, Readiness, Registration, RegistrationBuilder,
 };
+pub use request_error::{RequestError, RequestErrorKind};
 pub use shutdown::shutdown_signal;

@@ -17,7 +17,6 @@ use tokio::time::{sleep, sleep_until, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use trimtab_client_core::balance::endpoint::Connection;
 use trimtab_client_core::balance::endpoint_set::EndpointSet;
-use trimtab_client_core::balance::endpoint_stats::EndpointStats;
 use trimtab_client_core::balance::pick_endpoint::{GroupChoice, pick};
 use trimtab_client_core::balance::picker::Picker;
 use trimtab_client_core::caller_info::CallerInfo;
@@ -26,12 +25,13 @@ use trimtab_client_core::load_report::AttemptKind;
 use trimtab_client_core::sticky::Affinity;
 use trimtab_client_core::watch::subscriptions::{Source, ViewState};
 
-use crate::endpoint::context::{ConnectionContext, Protocol};
+use crate::endpoint::context::{ConnectFailure, ConnectionContext, Protocol};
 use crate::endpoint::subchannel::Subchannel;
 use crate::endpoint::{Endpoint, InFlight};
-use crate::error::Error;
+use crate::error::error_chain;
 use crate::metrics::ServiceMetrics;
 use crate::registry::subscriptions::Subscription;
+use crate::request_error::{RequestError, RequestErrorKind};
 use crate::throttle::throttle_delay;
 
 /// Maximum requests that can wait for an endpoint, at a few kB each. Any more fail immediately.
@@ -148,9 +148,13 @@ impl ServiceChannel {
     }
 
     /// Fails if the client's runtime has shut down, since the route would never be updated again.
-    pub(crate) fn check_running(&self) -> Result<(), Error> {
+    pub(crate) fn check_running(&self) -> Result<(), RequestError> {
         if self.stopped.is_cancelled() {
-            return Err(Error::RuntimeShutDown);
+            return Err(RequestError::new(
+                RequestErrorKind::RuntimeShutDown,
+                "the client's Tokio runtime has shut down; build the client in a runtime that \
+                 outlives it",
+            ));
         }
         Ok(())
     }
@@ -214,8 +218,8 @@ impl ServiceChannel {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::NoInstance`] if no endpoint became available or too many requests are
-    /// waiting.
+    /// Returns [`RequestErrorKind::NoInstance`] if no endpoint became available or too many
+    /// requests are waiting.
     pub(crate) async fn pick(
         &self,
         mut choice: Option<GroupChoice>,
@@ -224,7 +228,7 @@ impl ServiceChannel {
         affinity: &Affinity,
         wait_for_ready: bool,
         deadline: Option<tokio::time::Instant>,
-    ) -> Result<InFlight, Error> {
+    ) -> Result<InFlight, RequestError> {
         self.check_running()?;
         if let Some(in_flight) = self.shared.try_pick(&mut choice, tried, request, affinity) {
             return Ok(in_flight);
@@ -240,7 +244,7 @@ impl ServiceChannel {
             .loads()
             .wait(attempt, self.rule_group(request));
         let Ok(_permit) = self.shared.waiting.try_acquire() else {
-            return Err(self.shared.no_instance_error(request));
+            return Err(self.shared.no_instance_error(request, None));
         };
 
         let mut version = self.shared.version.subscribe();
@@ -296,25 +300,24 @@ impl ServiceChannel {
     }
 
     /// Builds the most informative error for a request that found no endpoint.
-    fn no_endpoint_error(&self, request: Option<&request::Parts>) -> Error {
-        let mut error = self.shared.no_instance_error(request);
-
-        let reason = match *self.subscription.view_state().borrow() {
-            ViewState::Unknown => "the registry has not responded yet; check TRIMTAB_ENDPOINTS",
-            ViewState::Absent { .. } => {
-                "the service is not registered, or has never had a ready instance"
+    fn no_endpoint_error(&self, request: Option<&request::Parts>) -> RequestError {
+        let missing_view = match *self.subscription.view_state().borrow() {
+            ViewState::Unknown => {
+                Some("the registry has not responded yet; check TRIMTAB_ENDPOINTS")
             }
-            ViewState::Present { .. } => return error,
+            ViewState::Absent { .. } => {
+                Some("the service is not registered, or has never had a ready instance")
+            }
+            ViewState::Present { .. } => None,
         };
+        let error = self.shared.no_instance_error(request, missing_view);
+
         // If a TLS failure blocked the first view, report that as the root cause.
-        if self.revision() == 0
+        if missing_view.is_some()
+            && self.revision() == 0
             && let Some(auth_error) = self.subscription.auth_error()
         {
-            return auth_error;
-        }
-
-        if let Error::NoInstance { last_error, .. } = &mut error {
-            *last_error = Some(reason.to_owned());
+            return RequestError::new(RequestErrorKind::Unauthenticated, auth_error);
         }
         error
     }
@@ -384,29 +387,49 @@ impl Shared {
         picker.should_wait()
     }
 
-    fn no_instance_error(&self, request: Option<&request::Parts>) -> Error {
+    /// Counts a request that found no endpoint. `cause` overrides the last connection error.
+    fn no_instance_error(
+        &self,
+        request: Option<&request::Parts>,
+        cause: Option<&str>,
+    ) -> RequestError {
         self.metrics.no_instance.increment(1);
-        let last_error = self.context.last_error.lock();
+
         let picker = self.picker.load();
         let (picker, rule) = picker.for_request(request);
+        let rule = rule.map_or_else(String::new, |rule| format!(" for the rule `{rule}`"));
 
-        let endpoints = picker.endpoints();
-        let stats = endpoints.iter().map(|endpoint| endpoint.stats());
-        let is_full = |stats: &&Arc<EndpointStats>| stats.is_connected() && !stats.is_available();
-        Error::NoInstance {
-            service: self.service.to_string(),
-            known: endpoints.len(),
-            not_ready: endpoints
-                .iter()
-                .filter(|endpoint| endpoint.is_starting())
-                .count(),
-            without_free_stream: stats.filter(is_full).count(),
-            last_error: last_error
-                .as_ref()
-                .map(|failure| format!("{}: {}", failure.address, failure.error)),
-            rule: rule.map(str::to_owned),
-        }
+        let last_error = cause.map(str::to_owned).or_else(|| {
+            let failure = self.context.last_error.lock();
+            let ConnectFailure { address, error } = failure.as_ref()?;
+            Some(format!("{address}: {}", error_chain(error)))
+        });
+        let reason = no_instance_reason(picker.endpoints(), last_error);
+
+        let message = format!("no instance of {}{rule} {reason}", self.service);
+        RequestError::new(RequestErrorKind::NoInstance, message)
     }
+}
+
+/// Completes the sentence "no instance of SERVICE".
+fn no_instance_reason(endpoints: &[Arc<Endpoint>], last_error: Option<String>) -> String {
+    let known = endpoints.len();
+    let stats = endpoints.iter().map(|endpoint| endpoint.stats());
+    let full = stats
+        .filter(|stats| stats.is_connected() && !stats.is_available())
+        .count();
+    if full > 0 {
+        return format!(
+            "has a free stream: {known} known, {full} connected with all streams in use"
+        );
+    }
+
+    if known > 0 && endpoints.iter().all(|endpoint| endpoint.is_starting()) {
+        return format!("is ready: {known} known; run `trimtab status SERVICE` to see why");
+    }
+
+    let last_error = last_error.map_or_else(String::new, |error| format!("; last error: {error}"));
+    format!("can be reached: {known} known, none connected{last_error}")
 }
 
 // === impl Worker ===

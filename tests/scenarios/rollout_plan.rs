@@ -1,8 +1,8 @@
 //! Validation of typed thresholds and ignore rules.
 
 use serde_json::json;
-use tonic::{Code, Status};
 use trimtab_admin::change::ChangeOptions;
+use trimtab_client::Error;
 use trimtab_proto::v1::{GroupRef, RolloutPlan, StartRolloutRequest};
 use trimtab_tests::cluster::Cluster;
 
@@ -10,7 +10,7 @@ use trimtab_tests::cluster::Cluster;
 async fn incomplete_or_ambiguous_plan_rules_are_rejected() {
     let cluster = Cluster::start(1).await;
     let admin = cluster.operator();
-    let code_for = async |plan: serde_json::Value| {
+    let error_for = async |plan: serde_json::Value| {
         let plan: RolloutPlan = serde_json::from_value(plan).expect("a plan");
         let start = StartRolloutRequest {
             canaries: vec![GroupRef {
@@ -21,12 +21,13 @@ async fn incomplete_or_ambiguous_plan_rules_are_rejected() {
             ..StartRolloutRequest::default()
         };
         let result = admin.start_rollout(&start, &ChangeOptions::default()).await;
-        Status::from(result.expect_err("rejected")).code()
+        result.expect_err("rejected")
     };
 
     // A valid plan gets as far as the service lookup.
     let valid = json!({"thresholds": [{"signal": "latency", "limit": {"ratio": 2}}]});
-    assert_eq!(code_for(valid).await, Code::NotFound);
+    let error = error_for(valid).await;
+    assert!(matches!(error, Error::NotFound(_)), "{error}");
 
     for plan in [
         json!({"thresholds": [{"signal": "latency"}]}),
@@ -35,10 +36,7 @@ async fn incomplete_or_ambiguous_plan_rules_are_rejected() {
         json!({"thresholds": [{"signal": "latency", "limit": {"margin_ms": -1}}]}),
         json!({"ignore": [{"signal": "success-rate:GET /items"}]}),
     ] {
-        assert_eq!(
-            code_for(plan.clone()).await,
-            Code::InvalidArgument,
-            "{plan}"
-        );
+        let error = error_for(plan.clone()).await;
+        assert!(matches!(error, Error::Invalid(_)), "{plan}: {error}");
     }
 }

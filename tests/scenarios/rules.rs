@@ -114,7 +114,7 @@ async fn request_fails_without_an_instance_unless_its_rule_has_a_fallback() {
     let names_rule = |response: &Result<String, Status>| {
         let status = response.as_ref().expect_err("no other group responds");
         let output = "no instance of catalog for the rule `header x-tester=alice to v2` can be";
-        status.code() == Code::Unavailable && status.message().starts_with(output)
+        status.code() == Code::Unavailable && status.message().contains(output)
     };
     let call = async || send(&balancer, as_tester()).await;
     let _ = eventually("a failure that names the rule", call, names_rule).await;

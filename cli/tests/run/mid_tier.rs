@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio::time::{interval, timeout};
 use trimtab_client::http_client::ClientWithMiddleware;
-use trimtab_client::{Client, Deadline, Error};
+use trimtab_client::{Client, Deadline, RequestError};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
 use trimtab_tests::harness::Harness;
@@ -128,7 +128,7 @@ impl Load {
     }
 }
 
-async fn get_item(http: &ClientWithMiddleware) -> Result<String, Error> {
+async fn get_item(http: &ClientWithMiddleware) -> Result<String, RequestError> {
     let request = http
         .get("http://storefront.trimtab/items/7")
         .with_extension(Deadline::after(WAIT_TIMEOUT));

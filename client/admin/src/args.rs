@@ -142,7 +142,7 @@ impl SignalArgs {
 pub enum ParseDurationError {
     /// The input isn't a duration with a unit.
     #[error("{0}; expected a duration such as 500ms, 30s or 2m")]
-    Invalid(#[source] humantime::DurationError),
+    Invalid(humantime::DurationError),
     /// The duration is zero but must be positive.
     #[error("must be greater than 0")]
     Zero,

@@ -16,6 +16,7 @@ use trimtab_proto::requests::Status;
 use crate::call::status_details::strip_invalid_details;
 use crate::endpoint::failure::{Failure, PendingResponse};
 use crate::endpoint::{Connection, Endpoint, InFlight, Outcome};
+use crate::error::error_chain;
 
 /// A request that was sent to one endpoint.
 struct Attempt {
@@ -99,8 +100,7 @@ impl Attempts {
                         continue;
                     }
                     attempt.in_flight.call.status = Status::TIMEOUT;
-                    let reason = "no response within the attempt timeout";
-                    Err(Failure::new(Outcome::Failure, reason))
+                    Err(Failure::new(Outcome::Failure, "the attempt timed out"))
                 }
             };
 
@@ -114,7 +114,7 @@ impl Attempts {
                     Event::Response(in_flight, response)
                 }
                 Err(failure) => {
-                    span.record("outcome", &*failure.reason);
+                    span.record("outcome", error_chain(&*failure.cause));
                     Event::Failure(in_flight, failure)
                 }
             };

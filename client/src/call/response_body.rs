@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, Version, response};
+use http::{HeaderMap, Uri, Version, response};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -20,8 +20,7 @@ use crate::call::deadline::CallDeadline;
 use crate::call::status_details::strip_invalid_details;
 use crate::endpoint::failure::classify_error;
 use crate::endpoint::{Connection, InFlight, Outcome};
-use crate::error::Error;
-use crate::error::error_chain;
+use crate::request_error::RequestError;
 use crate::service::ServiceChannel;
 
 /// The shortest write timeout that we expect a server to use.
@@ -30,6 +29,8 @@ const SERVER_WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// A streaming response body. The request counts as in flight until this completes or is dropped.
 pub struct ResponseBody {
     inner: Incoming,
+    /// The request's URI, for error messages.
+    uri: Uri,
     /// `None` once the outcome has been recorded.
     in_flight: Option<InFlight>,
     /// Keeps load reporting alive until the request completes.
@@ -57,6 +58,7 @@ impl ResponseBody {
     pub(crate) fn new(
         inner: Incoming,
         head: &response::Parts,
+        uri: Uri,
         channel: Arc<ServiceChannel>,
         mut in_flight: InFlight,
         deadline: Option<CallDeadline>,
@@ -72,6 +74,7 @@ impl ResponseBody {
 
         Self {
             inner,
+            uri,
             channel,
             in_flight: Some(in_flight),
             outcome: None,
@@ -217,39 +220,30 @@ impl ResponseBody {
     }
 
     /// Records the outcome and returns a deadline error.
-    fn end_with_timeout(&mut self, status: requests::Status, outcome: Outcome) -> Error {
+    fn end_with_timeout(&mut self, status: requests::Status, outcome: Outcome) -> RequestError {
         let address = self.address();
         let service = self.channel.service();
-        let error = Error::DeadlineExceeded {
-            waiting_for: format!("the response body from {service} at {address}"),
-            after: self
-                .deadline
-                .take()
-                .map_or_else(Default::default, |deadline| deadline.timeout),
-        };
+        let waiting_for = format!("the response body from {service} at {address}");
+        let after = self
+            .deadline
+            .take()
+            .map_or(Duration::ZERO, |deadline| deadline.timeout);
+
         self.end_with_status(status, outcome);
-        error
+        RequestError::timeout(after, waiting_for).with_url(&self.uri)
     }
 
     /// Records the outcome and returns an error for the truncated response.
-    fn end_with_error(
-        &mut self,
-        outcome: Outcome,
-        reason: String,
-        source: Option<BoxError>,
-    ) -> Error {
-        let error = Error::Transport {
-            service: self.channel.service().to_string(),
-            address: self.address(),
-            reason,
-            source,
-        };
+    fn end_with_error(&mut self, outcome: Outcome, cause: BoxError) -> RequestError {
+        let service = self.channel.service();
+        let message = format!("incomplete response from {service} at {}", self.address());
+
         if self.was_read_slowly() {
             self.end_with_status(requests::Status::STREAM_CLOSED, Outcome::Success);
         } else {
             self.end(outcome);
         }
-        error
+        RequestError::transport(message, cause).with_url(&self.uri)
     }
 }
 
@@ -257,12 +251,12 @@ type PolledFrame = Result<Frame<Bytes>, hyper::Error>;
 
 impl Body for ResponseBody {
     type Data = Bytes;
-    type Error = Error;
+    type Error = RequestError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, RequestError>>> {
         let this = &mut *self;
         let polled = this.poll_inner(cx);
 
@@ -293,18 +287,13 @@ impl Body for ResponseBody {
                     Outcome::ConnectionLost => Outcome::ConnectionLost,
                     _ => Outcome::Failure,
                 };
-                let reason = error_chain(&error);
-                Some(Err(this.end_with_error(
-                    outcome,
-                    reason,
-                    Some(error.into()),
-                )))
+                Some(Err(this.end_with_error(outcome, error.into())))
             }
             // If the server aborts without an error, hyper ends the body normally. For gRPC, the
             // missing status reveals the truncation.
             None if this.is_grpc && this.in_flight.is_some() && this.outcome.is_none() => {
-                let reason = "the response ended without a status".to_owned();
-                Some(Err(this.end_with_error(Outcome::Failure, reason, None)))
+                let cause = "the response ended without a status".into();
+                Some(Err(this.end_with_error(Outcome::Failure, cause)))
             }
             None => {
                 if let Some(in_flight) = &mut this.in_flight {

@@ -16,8 +16,8 @@ pub(crate) enum ConnectError {
     #[error("invalid address: expected host:port")]
     InvalidAddress,
     /// The DNS lookup or TCP connect failed. Boxed because hyper-util's error type is private.
-    #[error("{}", error_chain(&**.0))]
-    Tcp(#[source] BoxError),
+    #[error(transparent)]
+    Tcp(BoxError),
     #[error("connection timed out after {0:.1?}")]
     Timeout(Duration),
     #[error(transparent)]

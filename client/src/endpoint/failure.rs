@@ -11,8 +11,6 @@ use tonic::body::Body;
 use tower::BoxError;
 use trimtab_client_core::outcome::Outcome;
 
-use crate::error::error_chain;
-
 /// A response future. Dropping it cancels the request.
 pub(crate) type PendingResponse =
     Pin<Box<dyn Future<Output = Result<Response<Incoming>, Failure>> + Send>>;
@@ -20,18 +18,19 @@ pub(crate) type PendingResponse =
 /// Why an attempt failed without a response.
 pub(crate) struct Failure {
     pub(crate) outcome: Outcome,
-    pub(crate) reason: String,
-    pub(crate) source: Option<BoxError>,
+    pub(crate) cause: BoxError,
+    /// Advice to add to the error message.
+    pub(crate) hint: Option<&'static str>,
     /// The request body, if it was not sent.
     pub(crate) unsent: Option<Body>,
 }
 
 impl Failure {
-    pub(crate) fn new(outcome: Outcome, reason: impl Into<String>) -> Self {
+    pub(crate) fn new(outcome: Outcome, cause: impl Into<BoxError>) -> Self {
         Self {
             outcome,
-            reason: reason.into(),
-            source: None,
+            cause: cause.into(),
+            hint: None,
             unsent: None,
         }
     }
@@ -45,8 +44,8 @@ impl Failure {
         };
         Self {
             outcome,
-            reason: error_chain(&error),
-            source: Some(error.into()),
+            cause: error.into(),
+            hint: None,
             unsent,
         }
     }

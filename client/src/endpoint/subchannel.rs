@@ -161,8 +161,8 @@ impl Subchannel {
             Err(error) => {
                 return Err(Failure {
                     outcome: Outcome::NotSent,
-                    reason: format!("the request was not sent: {error}"),
-                    source: Some(error.into()),
+                    cause: error.into(),
+                    hint: None,
                     unsent: Some(request.into_body()),
                 });
             }
@@ -173,7 +173,7 @@ impl Subchannel {
             && self.connector.tls_identity.is_some()
             && self.scheme == Scheme::HTTP
         {
-            failure.reason += "; the instance serves TLS, so set TRIMTAB_TLS";
+            failure.hint = Some("the instance serves TLS, so set TRIMTAB_TLS");
         }
         response
     }

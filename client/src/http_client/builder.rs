@@ -11,6 +11,8 @@ use crate::balancer::BalancerBuilder;
 use crate::client_inner::ClientInner;
 use crate::error::Error;
 #[cfg(feature = "reqwest")]
+use crate::error::error_chain;
+#[cfg(feature = "reqwest")]
 use crate::http_client::middleware::HttpMiddleware;
 use crate::http_client::service::{HttpService, Settings};
 
@@ -145,7 +147,9 @@ impl HttpBuilder {
     /// Panics if reqwest uses its `rustls-no-provider` feature and no crypto provider is installed.
     #[cfg(feature = "reqwest")]
     pub fn build_reqwest(self) -> Result<ClientWithMiddleware, Error> {
-        let other_hosts = reqwest::Client::builder().build()?;
+        let other_hosts = reqwest::Client::builder()
+            .build()
+            .map_err(|error| Error::invalid(error_chain(&error)))?;
         let middleware = self.build_middleware()?;
         Ok(ClientBuilder::new(other_hosts).with(middleware).build())
     }

@@ -23,6 +23,7 @@ use crate::call::response_body::ResponseBody;
 use crate::error::Error;
 use crate::http_client::redirect::{SameServicePolicy, to_service_uri};
 use crate::http_client::service::{HttpService, Settings, service_from_host};
+use crate::request_error::RequestError;
 
 /// Sends requests for `http://SERVICE.trimtab/` to that service's instances, and passes all other
 /// hosts on to reqwest. Created by
@@ -51,7 +52,10 @@ use crate::http_client::service::{HttpService, Settings, service_from_host};
 /// # Errors
 ///
 /// `is_timeout` works as usual. Other failures are middleware errors, for which `is_connect` is
-/// always false. Convert them into an [`Error`] with `?` or `into` to tell them apart.
+/// always false. Convert them into a [`RequestError`] with `?` or `into` to tell them apart.
+///
+/// Convert timeouts too before you log them. reqwest labels any timeout that it didn't create
+/// itself a "request or response body error", and the conversion restores the real message.
 #[derive(Debug, Clone)]
 pub struct HttpMiddleware {
     service: HttpService,
@@ -71,10 +75,10 @@ impl Middleware for HttpMiddleware {
             return next.run(request, extensions).await;
         }
 
+        let url = request.url().clone();
         match self.send(request, extensions).await {
             Ok(response) => Ok(response),
-            Err(Error::Reqwest(error)) => Err(error.into()),
-            Err(error) if error.is_timeout() => Err(to_reqwest_timeout(error).await),
+            Err(error) if error.is_timeout() => Err(to_reqwest_timeout(error, url).await),
             Err(error) => Err(reqwest_middleware::Error::middleware(error)),
         }
     }
@@ -96,11 +100,15 @@ impl HttpMiddleware {
         })
     }
 
-    async fn send(&self, mut request: Request, extensions: &Extensions) -> Result<Response, Error> {
+    async fn send(
+        &self,
+        mut request: Request,
+        extensions: &Extensions,
+    ) -> Result<Response, RequestError> {
         let service = &self.service;
         let version = request.version();
         if version != Version::default() && version != service.version() {
-            return Err(Error::invalid(format!(
+            return Err(RequestError::invalid(format!(
                 "the request specifies {version:?}, but this client uses {:?}; see \
                  HttpBuilder::http2_prior_knowledge",
                 service.version()
@@ -135,12 +143,12 @@ fn to_reqwest(
     response: http::Response<ResponseBody>,
     uri: &Uri,
     mut url: Url,
-) -> Result<Response, Error> {
+) -> Result<Response, RequestError> {
     let (mut head, body) = response.into_parts();
     if let Some(RequestUri(last)) = head.extensions.remove()
         && last != *uri
     {
-        url = Url::parse(&to_service_uri(uri, &last).to_string()).map_err(Error::invalid)?;
+        url = Url::parse(&to_service_uri(uri, &last).to_string()).map_err(RequestError::invalid)?;
     }
 
     // A response's URL can only be set through a builder.
@@ -151,14 +159,14 @@ fn to_reqwest(
         *extensions = head.extensions;
     }
     let body = Body::wrap(body.map_err(to_body_error));
-    let mut response = builder.url(url).body(body).map_err(Error::invalid)?;
+    let mut response = builder.url(url).body(body).map_err(RequestError::invalid)?;
     *response.headers_mut() = head.headers;
 
     Ok(response.into())
 }
 
 /// Wraps a timeout in an I/O error, which is how `reqwest::Error::is_timeout` recognizes it.
-fn to_body_error(error: Error) -> BoxError {
+fn to_body_error(error: RequestError) -> BoxError {
     if error.is_timeout() {
         io::Error::new(io::ErrorKind::TimedOut, error).into()
     } else {
@@ -170,12 +178,12 @@ fn to_body_error(error: Error) -> BoxError {
 ///
 /// `is_timeout` is always false for a middleware error, which would silently break existing error
 /// handling. `reqwest::Error` has no public constructor, so we get one by reading a failing body.
-async fn to_reqwest_timeout(error: Error) -> reqwest_middleware::Error {
+async fn to_reqwest_timeout(error: RequestError, url: Url) -> reqwest_middleware::Error {
     let frame: Result<Frame<Bytes>, _> = Err(to_body_error(error));
     let body = Body::wrap(StreamBody::new(stream::once(ready(frame))));
 
     match body.collect().await {
-        Err(error) => error.into(),
+        Err(error) => error.with_url(url).into(),
         Ok(_) => reqwest_middleware::Error::middleware(io::Error::from(io::ErrorKind::TimedOut)),
     }
 }

@@ -6,7 +6,7 @@ use http::{Request, Uri};
 use reqwest::Body;
 use tower_http::follow_redirect::policy::{Action, Attempt, Policy};
 
-use crate::error::Error;
+use crate::request_error::RequestError;
 
 /// The same limit as reqwest's.
 const REDIRECTS_MAX: usize = 10;
@@ -37,8 +37,8 @@ impl SameServicePolicy {
     }
 }
 
-impl Policy<Body, Error> for SameServicePolicy {
-    fn redirect(&mut self, attempt: &Attempt<'_>) -> Result<Action, Error> {
+impl Policy<Body, RequestError> for SameServicePolicy {
+    fn redirect(&mut self, attempt: &Attempt<'_>) -> Result<Action, RequestError> {
         if !self.is_enabled {
             return Ok(Action::Stop);
         }
@@ -47,18 +47,20 @@ impl Policy<Body, Error> for SameServicePolicy {
         let to = attempt.location().host().unwrap_or_default();
         let alias = self.virtual_host.as_ref().map_or(from, Authority::host);
         if !to.eq_ignore_ascii_case(from) && !to.eq_ignore_ascii_case(alias) {
-            return Err(Error::invalid(format!(
+            return Err(RequestError::invalid(format!(
                 "{from} redirected the request to another host, {to:?}; set \
                  HttpBuilder::follow_redirects(false) to handle redirects yourself"
-            )));
+            ))
+            .with_url(&self.service));
         }
 
         self.followed += 1;
         if self.followed > REDIRECTS_MAX {
-            return Err(Error::invalid(format!(
+            return Err(RequestError::invalid(format!(
                 "the request was redirected more than {REDIRECTS_MAX} times, most recently to {}",
                 attempt.location().path()
-            )));
+            ))
+            .with_url(&self.service));
         }
         Ok(Action::Follow)
     }

@@ -24,6 +24,7 @@ use crate::endpoint::context::Protocol;
 use crate::endpoint::http2::Http2Settings;
 use crate::error::Error;
 use crate::propagation::copy_missing;
+use crate::request_error::RequestError;
 use crate::service::ServiceChannel;
 
 /// Hostname suffix for services. Matches Trimtab's DNS interface.
@@ -31,9 +32,9 @@ const SUFFIX: &str = ".trimtab";
 
 /// Sends requests for `http://SERVICE.trimtab/…` to that service's instances. Cheap to clone.
 ///
-/// Any other URL fails with [`Error::Invalid`]. The HTTP version comes from the client's settings
-/// rather than the request, so a proxy can forward incoming requests as they are. This service is
-/// always ready and doesn't follow redirects.
+/// Any other URL fails as [`Invalid`](crate::RequestErrorKind::Invalid). The HTTP version comes
+/// from the client's settings rather than the request, so a proxy can forward incoming requests as
+/// they are. This service is always ready and doesn't follow redirects.
 ///
 /// Requests support the [`Deadline`](crate::Deadline), [`Idempotent`](crate::Idempotent) and
 /// [`StickyKey`](crate::sticky::StickyKey) extensions. Responses include a
@@ -68,7 +69,7 @@ struct Target {
     options: CallOptions,
 }
 
-type ResponseFuture = BoxFuture<'static, Result<Response<ResponseBody>, Error>>;
+type ResponseFuture = BoxFuture<'static, Result<Response<ResponseBody>, RequestError>>;
 
 // === impl HttpService ===
 
@@ -115,7 +116,7 @@ impl HttpService {
 
     /// Returns the timeout for the service in `uri`.
     #[cfg(feature = "reqwest")]
-    pub(super) fn timeout(&self, uri: &Uri) -> Result<Option<Duration>, Error> {
+    pub(super) fn timeout(&self, uri: &Uri) -> Result<Option<Duration>, RequestError> {
         Ok(self.get_or_create_target(uri)?.options.timeout)
     }
 
@@ -129,10 +130,10 @@ impl HttpService {
     }
 
     /// Applies the client's HTTP version and default headers to a request.
-    fn prepare(&self, request: &mut Request<Body>) -> Result<(), Error> {
+    fn prepare(&self, request: &mut Request<Body>) -> Result<(), RequestError> {
         let settings = &self.shared.settings;
         if settings.uses_http2 && request.headers().contains_key(UPGRADE) {
-            return Err(Error::invalid(
+            return Err(RequestError::invalid(
                 "upgrade requests require HTTP/1.1; use a client without http2_prior_knowledge",
             ));
         }
@@ -157,7 +158,7 @@ impl HttpService {
     }
 
     /// Returns the target for a URL, starting a watch on first use.
-    fn get_or_create_target(&self, uri: &Uri) -> Result<Target, Error> {
+    fn get_or_create_target(&self, uri: &Uri) -> Result<Target, RequestError> {
         let Shared { settings, targets } = &*self.shared;
         let name = service_name(uri)?;
         if let Some(target) = targets.read().get(&name) {
@@ -165,7 +166,9 @@ impl HttpService {
         }
 
         let builder = BalancerBuilder::new(Arc::clone(&settings.client), name.clone());
-        let target = settings.build_target(&builder)?;
+        let target = settings
+            .build_target(&builder)
+            .map_err(RequestError::invalid)?;
         Ok(targets.write().entry(name).or_insert(target).clone())
     }
 }
@@ -176,10 +179,10 @@ where
     B::Error: Into<BoxError>,
 {
     type Response = Response<ResponseBody>;
-    type Error = Error;
+    type Error = RequestError;
     type Future = ResponseFuture;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Error>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), RequestError>> {
         Poll::Ready(Ok(()))
     }
 
@@ -224,10 +227,10 @@ pub(super) fn service_from_host(host: &str) -> Option<&str> {
 /// Returns the lowercase service name from a URL.
 ///
 /// Errors include only the host, because the rest of the URL may contain secrets.
-fn service_name(uri: &Uri) -> Result<String, Error> {
+fn service_name(uri: &Uri) -> Result<String, RequestError> {
     let mut host = uri.host().unwrap_or_default().to_ascii_lowercase();
     let invalid =
-        |problem: &str| Error::invalid(format!("invalid URL for host {host:?}: {problem}"));
+        |problem: &str| RequestError::invalid(format!("invalid URL for host {host:?}: {problem}"));
 
     let name_length = service_from_host(&host).map_or(0, str::len);
     if name_length == 0 {

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use tempfile::TempDir;
 use tokio::time::timeout;
-use trimtab_client::{Balancer, Client, Error, ViewSource};
+use trimtab_client::{Balancer, Client, RequestErrorKind, ViewSource};
 use trimtab_tests::eventually::{WAIT_TIMEOUT, until};
 use trimtab_tests::instance::Instance;
 
@@ -53,7 +53,7 @@ fn has_view(balancer: &Balancer, revision: u64, source: ViewSource) -> bool {
 async fn assert_has_no_view(client: &Client) {
     let picker = client.picker("catalog").connect_lazy().unwrap();
     let error = picker.pick().await.unwrap_err();
-    assert!(matches!(error, Error::NoInstance { .. }), "{error}");
+    assert_eq!(error.kind(), RequestErrorKind::NoInstance, "{error}");
     assert!(
         error.to_string().contains("has not responded yet"),
         "{error}"

@@ -5,7 +5,7 @@ use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tokio::runtime::{Handle, Runtime};
-use trimtab_client::{Client, Error};
+use trimtab_client::{Client, RequestErrorKind};
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, until};
@@ -122,6 +122,6 @@ fn waiting_request_fails_when_the_client_runtime_shuts_down() {
         client_runtime.shutdown_background();
         let result = tokio::time::timeout(WAIT_TIMEOUT, waiting).await;
         let error = result.expect("the request stops waiting").unwrap_err();
-        assert!(matches!(error, Error::RuntimeShutDown), "{error}");
+        assert_eq!(error.kind(), RequestErrorKind::RuntimeShutDown, "{error}");
     });
 }

@@ -21,7 +21,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 use trimtab_client::incoming::Caller;
 use trimtab_client::sticky::StickyKey;
-use trimtab_client::{Client, Deadline, Error, Idempotent, PickInfo, RetryPolicy};
+use trimtab_client::{
+    Client, Deadline, Error, Idempotent, PickInfo, RequestError, RequestErrorKind, RetryPolicy,
+};
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
@@ -247,7 +249,7 @@ async fn client_and_request_settings_reach_the_instance() {
     assert_eq!(text(aliased).await, r#""other.trimtab" "shop" 1h "#);
 
     let error = http.get(format!("{URL}away")).send().await.unwrap_err();
-    assert!(matches!(error.into(), Error::Invalid(_)));
+    assert_eq!(RequestError::from(error).kind(), RequestErrorKind::Invalid);
 
     let http = catalog.client.http().follow_redirects(false);
     let http = http.build_reqwest().unwrap();
@@ -474,7 +476,10 @@ fn requests_fail_clearly_after_the_client_runtime_shuts_down() {
     let http = client.unwrap().http().build_reqwest().unwrap();
 
     let error = runtime().block_on(http.get(URL).send()).unwrap_err();
-    assert!(matches!(error.into(), Error::RuntimeShutDown));
+    assert_eq!(
+        RequestError::from(error).kind(),
+        RequestErrorKind::RuntimeShutDown
+    );
 }
 
 #[tokio::test]

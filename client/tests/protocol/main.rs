@@ -9,6 +9,7 @@ mod cold_start;
 mod draining;
 mod dropped_client;
 mod end_users;
+mod error_messages;
 mod fake_registry;
 mod faulty_registry;
 mod flow_control;

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use tonic::{Code, Request};
 use trimtab_client::explain::Verdict;
-use trimtab_client::{Balancer, Client, EndpointPicker, Error, Idempotent, PickedEndpoint};
+use trimtab_client::{
+    Balancer, Client, EndpointPicker, Idempotent, PickedEndpoint, RequestErrorKind,
+};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::v1 as wire;
@@ -16,7 +18,7 @@ use wire::GroupState::{Active, Standby};
 use wire::InstanceStatus::{Draining, Ready};
 
 use crate::registry::{Registry, ready, view, wire_instance};
-use crate::watching::client_error;
+use crate::watching::error_kind;
 
 /// Sends requests sequentially and returns the number of responses from each group.
 async fn count(catalog: &Catalog, requests: u64) -> BTreeMap<String, u64> {
@@ -93,8 +95,9 @@ async fn interrupted_request_fails_unless_it_is_idempotent() {
 
     let status = broken.await.unwrap().unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
-    assert!(
-        matches!(client_error(&status), Some(Error::Transport { .. })),
+    assert_eq!(
+        error_kind(&status),
+        Some(RequestErrorKind::Transport),
         "{status}"
     );
     let response = retried.await.unwrap().unwrap().into_inner();
@@ -235,10 +238,8 @@ async fn request_to_empty_service_fails_unless_wait_for_ready_is_set() {
     let client = Client::new(&registry.endpoint()).unwrap();
     let short_timeout = client.picker("catalog").connect().await.unwrap();
     let error = short_timeout.pick().await.unwrap_err();
-    assert!(
-        matches!(&error, Error::NoInstance { known: 0, .. }),
-        "{error}"
-    );
+    assert_eq!(error.kind(), RequestErrorKind::NoInstance);
+    assert!(error.to_string().contains("0 known"), "{error}");
 
     let patient = client
         .picker("catalog")

@@ -16,7 +16,7 @@ use tokio::sync::{Barrier, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, timeout};
 use tokio_stream::StreamExt;
-use trimtab_client::{Client, Error, InstanceBuilder, ReadinessHandle};
+use trimtab_client::{Client, Error, InstanceBuilder, ReadinessHandle, RequestError};
 use trimtab_testing::{Clients, FakeRegistry, InstanceStatus};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::certificates::Certificates;
@@ -323,7 +323,7 @@ async fn unready_instance_keeps_serving_if_another_process_registers_it() {
 async fn traffic_fails_over_and_then_fails_as_all_instances_go_unready() {
     let (registry, client) = start().await;
     let http = client.http().build_reqwest().unwrap();
-    let get = async || -> Result<String, Error> {
+    let get = async || -> Result<String, RequestError> {
         Ok(http
             .get("http://prices.trimtab/")
             .send()
@@ -354,9 +354,10 @@ async fn traffic_fails_over_and_then_fails_as_all_instances_go_unready() {
 
     old.set_not_ready("no database");
     let error = eventually("an error", &get, Result::is_err).await;
+    let message = error.unwrap_err().to_string();
     assert!(
-        matches!(error, Err(Error::NoInstance { not_ready: 3, .. })),
-        "{error:?}"
+        message.contains("no instance of prices is ready: 3 known"),
+        "{message}"
     );
 
     new.set_ready();

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant as Time};
 
 use trimtab_client::policy::{Balancing, Policy};
-use trimtab_client::{Balancer, Client, Error};
+use trimtab_client::{Balancer, Client, RequestErrorKind};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::v1 as wire;
@@ -13,7 +13,7 @@ use wire::GroupState::{Active, Standby};
 use wire::InstanceStatus::Draining;
 
 use crate::registry::{Registry, ready, view, wire_instance};
-use crate::watching::{call, client_error, plain};
+use crate::watching::{call, error_kind, plain};
 
 #[tokio::test]
 async fn vanished_instances_receive_traffic_until_enough_others_are_connected() {
@@ -90,7 +90,7 @@ async fn eventually_none(balancer: &Balancer) {
         let mut catalog = CatalogClient::new(balancer.clone());
         let response = catalog.get_item(GetItemRequest { item_id: 1 }).await;
         if let Err(status) = response
-            && matches!(client_error(&status), Some(Error::NoInstance { .. }))
+            && error_kind(&status) == Some(RequestErrorKind::NoInstance)
         {
             return;
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use trimtab_client::{Balancer, Client, Error};
+use trimtab_client::{Balancer, Client, Error, RequestError, RequestErrorKind};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::v1 as wire;
@@ -32,9 +32,10 @@ pub async fn call(balancer: &Balancer) {
         .unwrap();
 }
 
-/// Returns the underlying error if the client generated `status`.
-pub fn client_error(status: &tonic::Status) -> Option<&Error> {
-    std::error::Error::source(status)?.downcast_ref()
+/// Returns the kind of error if the client generated `status`.
+pub fn error_kind(status: &tonic::Status) -> Option<RequestErrorKind> {
+    let error = std::error::Error::source(status)?.downcast_ref();
+    error.map(RequestError::kind)
 }
 
 #[tokio::test]
@@ -199,11 +200,8 @@ async fn removed_service_has_no_instances() {
     let mut catalog = CatalogClient::new(balancer);
     let status = catalog.get_item(GetItemRequest { item_id: 1 }).await;
     let status = status.unwrap_err();
-    let error = client_error(&status);
-    assert!(
-        matches!(error, Some(Error::NoInstance { known: 0, .. })),
-        "{status}"
-    );
+    assert_eq!(error_kind(&status), Some(RequestErrorKind::NoInstance));
+    assert!(status.message().contains("0 known"), "{status}");
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ use serde::Serialize;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
-use trimtab_client::{Balancer, Client, Deadline, Error};
+use trimtab_client::{Balancer, Client, Deadline, Error, RequestError};
 use trimtab_proto::demo::v1::inventory_client::InventoryClient;
 use trimtab_proto::demo::v1::{GetUnitsRequest, WatchUnitsRequest};
 
@@ -76,7 +76,7 @@ async fn cents(
     http: &ClientWithMiddleware,
     item_id: u64,
     deadline: Deadline,
-) -> Result<u64, Error> {
+) -> Result<u64, RequestError> {
     let url = format!("http://prices.trimtab/items/{item_id}");
     let response = http.get(url).with_extension(deadline).send().await?;
     Ok(response.error_for_status()?.json().await?)

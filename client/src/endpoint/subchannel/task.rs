@@ -20,6 +20,7 @@ use trimtab_client_core::balance::endpoint_stats::ConnectionState;
 use super::{NextAttempt, Subchannel};
 use crate::endpoint::context::{ConnectFailure, Protocol};
 use crate::endpoint::error::{CloseReason, ConnectError};
+use crate::error::error_chain;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
@@ -161,6 +162,7 @@ impl Subchannel {
             }
 
             if let Err(error) = self.connector.with_limits(self.try_connect()).await {
+                let error = error_chain(&error);
                 tracing::debug!(address = %self.address, %error, "failed to open an additional connection");
                 let delay = backoff.next(&mut rand::rng());
                 let _ = timeout(delay, self.http2.wait_until_disconnected()).await;
@@ -181,7 +183,8 @@ impl Subchannel {
     }
 
     fn record_failure(&self, state: ConnectionState, error: ConnectError) {
-        tracing::debug!(address = %self.address, %state, reason = %error, "instance not connected");
+        let reason = error_chain(&error);
+        tracing::debug!(address = %self.address, %state, %reason, "instance not connected");
         *self.context.last_error.lock() = Some(ConnectFailure {
             address: Arc::clone(&self.address),
             error,
