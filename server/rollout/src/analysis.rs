@@ -9,6 +9,7 @@
 
 mod cold_start;
 mod compression;
+mod in_flight;
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -27,6 +28,7 @@ use trimtab_registry::timestamp::Timestamp;
 
 use self::cold_start::ColdStarts;
 use self::compression::Compression;
+use self::in_flight::InFlight;
 use crate::assessment::{Assessment, Classification, Context};
 use crate::checkpoint::has_verdict;
 use crate::clock::Clock;
@@ -61,8 +63,7 @@ pub(crate) struct Analysis {
     pub(crate) metrics: Metrics,
     pub(crate) query_windows: QueryWindows,
     compression: Compression,
-    /// Mean number of in-flight requests in the last interval.
-    in_flight: Option<Sides<f64>>,
+    in_flight: InFlight,
     /// The last interval's traffic, if it came from instance metrics.
     pub(crate) scraped: Vec<(ServiceName, GroupName, Load)>,
     /// The group receiving traffic that bypasses the weights, and a message describing it.
@@ -175,7 +176,7 @@ impl Analysis {
             metrics: Metrics::default(),
             query_windows: QueryWindows::default(),
             compression: Compression::default(),
-            in_flight: None,
+            in_flight: InFlight::default(),
             scraped: Vec::new(),
             bypass: None,
             gone_intervals: 0,
@@ -305,7 +306,7 @@ impl Analysis {
                 .end_interval(&mut interval, load, canary, &step, has_started, seconds);
             // Signals skip an empty interval, so leave its change for the next one.
             if interval.requests() > 0 {
-                self.record_in_flight_change(&mut interval, plan);
+                self.in_flight.record(&mut interval, step::interval(plan));
             }
 
             self.add_to_totals(&interval);
@@ -330,20 +331,6 @@ impl Analysis {
             let (total, load) = (&mut self.totals[side], &interval.sides[side].load);
             total.requests = total.requests.saturating_add(load.requests);
             total.errors = total.errors.saturating_add(load.errors);
-        }
-    }
-
-    /// Computes each release's change in in-flight requests since the previous interval.
-    fn record_in_flight_change(&mut self, interval: &mut Interval, plan: &Plan) {
-        let in_flight = interval.sides.as_ref().map(|sample| {
-            sample
-                .load
-                .time_in_flight
-                .div_duration_f64(step::interval(plan))
-        });
-        let before = self.in_flight.replace(in_flight).unwrap_or(in_flight);
-        for side in Side::BOTH {
-            interval.sides[side].in_flight_change = in_flight[side] - before[side];
         }
     }
 

@@ -64,6 +64,13 @@ pub(crate) struct Weights {
     pub(super) methods: f64,
 }
 
+impl Weights {
+    /// Returns one per-method test's share.
+    pub(super) fn per_method(self) -> f64 {
+        self.methods / METHODS_MAX as f64
+    }
+}
+
 /// Compares how often one kind of [`Fault`] occurs in the canary and the control.
 #[derive(Debug)]
 pub(super) struct Counts {
@@ -266,21 +273,7 @@ impl Counts {
         {
             return None;
         }
-
-        // At low traffic, one release often receives no requests and the test would learn nothing,
-        // so use the weights instead of the observed counts.
-        let is_sticky = Side::BOTH
-            .iter()
-            .any(|side| interval.sides[*side].load.sticky_requests > 0);
-        if interval.requests() < OBSERVED_SPLIT_REQUESTS_MIN
-            && !is_sticky
-            && context.origin != Origin::Instances
-        {
-            let share = context.step.fraction();
-            let fractions = Sides::new(share, 1.0 - share);
-            return Some(fractions.map(|fraction| NOMINAL_REQUESTS * fraction));
-        }
-        Some(requests)
+        Some(traffic_split(context, interval, requests))
     }
 
     fn record_methods(&mut self, context: &Context<'_>, interval: &Interval) {
@@ -333,7 +326,7 @@ impl Counts {
         let mut strongest_evidence = self.weights.all * self.state.all.test.evidence();
         let mut strongest_method = None;
         for (method, count) in &self.state.methods {
-            let evidence = self.weights.methods / METHODS_MAX as f64 * count.test.evidence();
+            let evidence = self.weights.per_method() * count.test.evidence();
             if evidence > strongest_evidence {
                 strongest_evidence = evidence;
                 strongest_method = Some(method.as_str());
@@ -487,4 +480,26 @@ impl Counts {
         }
         minute
     }
+}
+
+/// Returns the ratio in which the releases shared an interval's traffic, given their `requests`.
+pub(super) fn traffic_split(
+    context: &Context<'_>,
+    interval: &Interval,
+    requests: Sides<f64>,
+) -> Sides<f64> {
+    // At low traffic, one release often receives no requests and the test would learn nothing, so
+    // use the weights instead of the observed counts.
+    let is_sticky = Side::BOTH
+        .iter()
+        .any(|side| interval.sides[*side].load.sticky_requests > 0);
+    if interval.requests() < OBSERVED_SPLIT_REQUESTS_MIN
+        && !is_sticky
+        && context.origin != Origin::Instances
+    {
+        let share = context.step.fraction();
+        let fractions = Sides::new(share, 1.0 - share);
+        return fractions.map(|fraction| NOMINAL_REQUESTS * fraction);
+    }
+    requests
 }
