@@ -378,6 +378,17 @@ pub struct LoadResponse {
     >,
     #[prost(message, repeated, tag = "4")]
     pub dependencies: ::prost::alloc::vec::Vec<DependencyTotals>,
+    #[prost(message, repeated, tag = "5")]
+    pub callers: ::prost::alloc::vec::Vec<CallerTotals>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CallerTotals {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub caller: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub rows: ::prost::alloc::vec::Vec<LoadTotals>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DependencyTotals {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use trimtab_proto::internal::v1::{
-    DependencyTotals, LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals,
+    CallerTotals, DependencyTotals, LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals,
 };
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::replica::ReplicaId;
@@ -25,6 +25,8 @@ pub struct Poll {
     process_ids: BTreeMap<ReplicaId, Option<u64>>,
     /// Per-replica totals, keyed by service.
     services: HashMap<String, Vec<(ReplicaId, ServiceLoadTotals)>>,
+    /// Per-replica totals for each caller, keyed by the service that it calls.
+    callers: HashMap<String, Vec<(ReplicaId, CallerTotals)>>,
     /// Dependency totals, keyed by calling service. Replicas repeat their failing dependencies on
     /// every page of a poll, so the inner map removes the duplicates.
     dependencies: HashMap<String, HashMap<DependencyKey, DependencyTotals>>,
@@ -67,8 +69,8 @@ pub struct Cursor {
 struct RowKey {
     replica: ReplicaId,
     routing: Routing,
-    /// The service, group, row kind, instance and identity, joined with spaces. Only the last part
-    /// can contain a space, so different rows never share a key.
+    /// The service, group, row kind, instance and identity or caller, joined with spaces. Only the
+    /// last part can contain a space, so different rows never share a key.
     names: String,
 }
 
@@ -77,6 +79,16 @@ struct RowTotals {
     requests: RequestTotals,
     table: Table,
     samples: Samples,
+}
+
+impl From<&LoadTotals> for RowTotals {
+    fn from(row: &LoadTotals) -> RowTotals {
+        RowTotals {
+            requests: row.totals.clone().unwrap_or_default(),
+            table: Table::from_messages(&row.methods),
+            samples: Samples::from_messages(&row.samples),
+        }
+    }
 }
 
 /// The traffic between two polls.
@@ -113,6 +125,13 @@ impl Poll {
                 .entry(row.caller_service.clone())
                 .or_default()
                 .insert(key, row);
+        }
+
+        for totals in response.callers {
+            self.callers
+                .entry(totals.service.clone())
+                .or_default()
+                .push((replica, totals));
         }
 
         for totals in response.services {
@@ -261,6 +280,7 @@ impl Cursor {
         };
         for service in services {
             let mut load = self.advance_requests(&previous, poll, service, &mut period.is_partial);
+            self.advance_callers(&previous, poll, service, &mut load);
             self.advance_outgoing(&previous, poll, service, &mut load);
             period.services.push(load);
         }
@@ -289,11 +309,7 @@ impl Cursor {
                 routing,
                 names: names.join(" "),
             };
-            let current = RowTotals {
-                requests: row.totals.clone().unwrap_or_default(),
-                table: Table::from_messages(&row.methods),
-                samples: Samples::from_messages(&row.samples),
-            };
+            let current = RowTotals::from(row);
 
             if previous.has_same_process(poll, replica) {
                 let sum = match routing {
@@ -313,6 +329,39 @@ impl Cursor {
             routed_by_name: by_name.groups,
             instances_by_name: by_name.instances,
             ..by_weight
+        }
+    }
+
+    /// Saves the totals of a service's callers and adds their increase to `load`.
+    fn advance_callers(
+        &mut self,
+        previous: &Cursor,
+        poll: &Poll,
+        service: &str,
+        load: &mut ServiceLoad,
+    ) {
+        for (replica, totals) in poll.callers.get(service).into_iter().flatten() {
+            let sum = load.callers.entry(totals.caller.clone()).or_default();
+            for row in &totals.rows {
+                let names = [
+                    service,
+                    &row.group,
+                    "caller",
+                    &row.instance_id,
+                    &totals.caller,
+                ];
+                let key = RowKey {
+                    replica: *replica,
+                    routing: Routing::ByWeight,
+                    names: names.join(" "),
+                };
+                let current = RowTotals::from(row);
+
+                if previous.has_same_process(poll, *replica) {
+                    add_delta(sum, row, &current, previous.totals.get(&key));
+                }
+                self.totals.insert(key, current);
+            }
         }
     }
 

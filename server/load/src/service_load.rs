@@ -13,6 +13,10 @@ use crate::rate::{Fault, Rate};
 use crate::samples::Samples;
 use crate::table::Table;
 
+/// The name shared by all callers that have no certificate, and either don't say which service they
+/// belong to or can't be believed. It isn't a valid identity or service name.
+pub const UNIDENTIFIED_CALLERS: &str = "unidentified callers";
+
 /// Traffic to the polled services in the last [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
 #[derive(Clone, Debug, Default)]
 pub struct ClusterLoad {
@@ -45,6 +49,9 @@ pub struct ServiceLoad {
     /// Traffic from each caller identity that reported faults. Identities come from client
     /// certificates, so this is empty without TLS.
     pub identities: BTreeMap<String, BTreeMap<TargetGroup, Load>>,
+    /// Each caller's part of this traffic, keyed by its identity or, without TLS, its service. Only
+    /// collected during rollouts. Its tables and instances only include unsuccessful requests.
+    pub callers: BTreeMap<String, ServiceLoad>,
     /// Outgoing requests by group and dependency. Only collected during rollouts.
     pub outgoing: BTreeMap<(GroupName, ServiceName), Requests>,
     /// Traffic that a rollout scraped from instance metrics because callers don't report it.
@@ -71,6 +78,7 @@ static NO_LOAD: ServiceLoad = ServiceLoad {
         faults: 0,
     },
     identities: BTreeMap::new(),
+    callers: BTreeMap::new(),
     outgoing: BTreeMap::new(),
     scraped: BTreeMap::new(),
 };

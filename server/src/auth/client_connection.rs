@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use trimtab_load::dependencies::Source;
+use trimtab_load::service_load::UNIDENTIFIED_CALLERS;
 use trimtab_registry::name::{CallerService, InstanceId, ServiceName};
 use trimtab_registry::printable::sanitize_client_name;
 use trimtab_registry::replica::ReplicaId;
@@ -242,6 +243,16 @@ impl ClientConnection {
         Source {
             release,
             is_verified,
+        }
+    }
+
+    /// Returns the name under which canary analysis tracks this client's load reports: its identity
+    /// or, without TLS, the service in `source`.
+    pub fn caller_name<'a>(&'a self, source: &'a Source) -> &'a str {
+        match (self.identity(), &source.release) {
+            (Some(identity), _) => identity.as_str(),
+            (None, Some(release)) if source.is_verified => release.service.as_str(),
+            (None, _) => UNIDENTIFIED_CALLERS,
         }
     }
 

@@ -46,7 +46,7 @@ impl EventDispatcher {
             .close(|client| client.is_revoked(&tls.credentials));
     }
 
-    /// Discards load reports for deleted groups, and records drains and route changes.
+    /// Discards load reports for deleted groups, and records drains, analyses and route changes.
     fn update_reports(&self, registry: &Registry, name: &ServiceName, previous_revision: Revision) {
         let service = registry.service(name);
         self.callers.reports.retain_groups(name, |called_group| {
@@ -55,6 +55,7 @@ impl EventDispatcher {
                 None => true,
             })
         });
+        self.callers.reports.update_analysis(name, service);
 
         let now = self.started.elapsed();
         let is_rerouted = |service: &Service| {
@@ -173,6 +174,7 @@ impl ApplyListener for EventDispatcher {
         self.instances.lessor.lock().on_restored(registry);
         self.instances.keepalives.on_restored(registry);
         self.callers.views.replace(registry);
+        self.callers.reports.restore_analyses(registry);
         self.published_revision = registry.applied().revision();
 
         let now = self.started.elapsed();

@@ -241,6 +241,11 @@ impl Service {
         })
     }
 
+    /// Returns the group that is under canary analysis, if any.
+    pub fn canary(&self) -> Option<&GroupName> {
+        self.canary.as_ref()
+    }
+
     fn first_registration_at(&self) -> Option<Timestamp> {
         let newest = self.history.back()?;
         match newest.kind {

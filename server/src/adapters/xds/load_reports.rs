@@ -88,6 +88,8 @@ impl LoadReports {
         shared
             .reports
             .record_dependencies(now, &reporter.source, &report.loads);
+        let caller = self.client.caller_name(&reporter.source);
+        shared.reports.record_caller(now, caller, &report.loads);
         shared.reports.record_report(now, identity, report.loads);
         shared
             .callers

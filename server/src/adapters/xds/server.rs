@@ -246,16 +246,17 @@ impl Service {
         let latest = |service: &_| shared.views.latest(service);
         let report = reader::read(now, export, &mut shared.reports.hang_limits.lock(), latest);
 
+        let source = client.source_of_requests(part_of);
         if client.is_gateway() && part_of == GATEWAY {
             self.record_origins(now, &report);
         } else {
-            shared.reports.record_dependencies(
-                now,
-                &client.source_of_requests(part_of),
-                &report.loads,
-            );
+            shared
+                .reports
+                .record_dependencies(now, &source, &report.loads);
         }
 
+        let caller = client.caller_name(&source);
+        shared.reports.record_caller(now, caller, &report.loads);
         shared
             .reports
             .record_report(now, client.identity().map(Identity::as_str), report.loads);

@@ -340,14 +340,14 @@ impl WatchStream {
         }
 
         let identity = self.client.identity().map(Identity::as_str);
-        self.reports.record_dependencies(
-            now,
-            &self.source,
-            validated
-                .loads
-                .iter()
-                .map(|(subject, requests)| (subject, requests)),
-        );
+        let caller = self.client.caller_name(&self.source);
+        let loads = validated
+            .loads
+            .iter()
+            .map(|(subject, requests)| (subject, requests));
+        self.reports
+            .record_dependencies(now, &self.source, loads.clone());
+        self.reports.record_caller(now, caller, loads);
         self.reports.record_report(now, identity, validated.loads);
         self.callers.set_in_flight(connection, validated.in_flight);
         Ok(())

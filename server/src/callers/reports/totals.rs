@@ -2,6 +2,8 @@
 //!
 //! Times such as `now` are measured from replica startup.
 
+mod by_caller;
+
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -20,6 +22,7 @@ use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::service::Service;
 use trimtab_registry::view::ServiceView;
 
+use self::by_caller::ByCaller;
 use crate::callers::reports::drained_groups::DrainedGroups;
 use crate::callers::reports::hang_limits::HangLimits;
 use crate::callers::reports::instance_totals::InstanceTotals;
@@ -36,6 +39,8 @@ pub struct Reports {
     drained: Mutex<HashMap<ServiceName, DrainedGroups>>,
     pub(crate) hang_limits: Mutex<HangLimits>,
     dependencies: Mutex<Dependencies>,
+    /// Only contains the services that are under canary analysis.
+    by_caller: Mutex<HashMap<ServiceName, ByCaller>>,
 }
 
 /// The destination of the traffic in a report entry.
@@ -122,6 +127,7 @@ impl Default for Reports {
             drained: Mutex::default(),
             hang_limits: Mutex::default(),
             dependencies: Mutex::default(),
+            by_caller: Mutex::default(),
         }
     }
 }
@@ -303,7 +309,7 @@ impl Reports {
         services: &[ServiceName],
         table: TablePeriod,
     ) -> LoadResponse {
-        let callers = if table == TablePeriod::Total {
+        let analyzed = if table == TablePeriod::Total {
             services
         } else {
             &[]
@@ -312,7 +318,8 @@ impl Reports {
             dependencies: self
                 .dependencies
                 .lock()
-                .messages(now, Selection::CalledBy(callers)),
+                .messages(now, Selection::CalledBy(analyzed)),
+            callers: self.caller_totals(now, analyzed),
             ..self.response(services, |totals| totals.messages(now, table).collect())
         }
     }
