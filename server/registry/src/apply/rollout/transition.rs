@@ -5,7 +5,7 @@ use crate::model::outcome::{Output, RouteUpdate};
 use crate::model::rejection::{Rejection, RolloutRejection, percent};
 use crate::model::revision::Position;
 use crate::model::rollout::{
-    Cause, Finding, Halt, Move, NotificationKind, Phase, Rollout, Verdict,
+    Cause, Finding, Halt, Move, NotificationKind, Phase, Rollout, Verdict, join_sentences,
 };
 use crate::model::state::Registry;
 use crate::model::text::{Actor, Author, Identity, REASON_BYTES_MAX, Reason};
@@ -187,7 +187,9 @@ fn history_reason(rollout: &Rollout, request: &MoveRollout) -> String {
     match (request.to, rollout.step()) {
         (Move::Advance, None) => "first step".to_owned(),
         (Move::Advance, Some(_)) => {
-            format!("the {}% step passed", percent(rollout.share()))
+            // After the last step, the finding is the verdict.
+            let passed = format!("the {}% step passed", percent(rollout.share()));
+            join_sentences([&passed].into_iter().chain(&request.finding.sentences))
         }
         (Move::Return, _) => format!("resumed after stepping back: {}", request.finding.message()),
         _ => request.finding.message(),
