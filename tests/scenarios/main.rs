@@ -26,6 +26,7 @@ mod deltas;
 mod describe;
 mod drain_expiry;
 mod failing_release;
+mod forged_reports;
 mod forwarding;
 mod group_by_name;
 mod identities;

@@ -2675,6 +2675,7 @@ pub enum RolloutCause {
     ServiceWorse = 11,
     CanarySuspected = 12,
     NoData = 13,
+    WorseForCaller = 14,
 }
 impl RolloutCause {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2697,6 +2698,7 @@ impl RolloutCause {
             Self::ServiceWorse => "ROLLOUT_CAUSE_SERVICE_WORSE",
             Self::CanarySuspected => "ROLLOUT_CAUSE_CANARY_SUSPECTED",
             Self::NoData => "ROLLOUT_CAUSE_NO_DATA",
+            Self::WorseForCaller => "ROLLOUT_CAUSE_WORSE_FOR_CALLER",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2716,6 +2718,7 @@ impl RolloutCause {
             "ROLLOUT_CAUSE_SERVICE_WORSE" => Some(Self::ServiceWorse),
             "ROLLOUT_CAUSE_CANARY_SUSPECTED" => Some(Self::CanarySuspected),
             "ROLLOUT_CAUSE_NO_DATA" => Some(Self::NoData),
+            "ROLLOUT_CAUSE_WORSE_FOR_CALLER" => Some(Self::WorseForCaller),
             _ => None,
         }
     }

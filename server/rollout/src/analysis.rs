@@ -10,12 +10,14 @@
 mod cold_start;
 mod compression;
 mod in_flight;
+mod reporters;
 
 use std::cmp::Reverse;
 use std::time::Duration;
 
 use prost::Message;
 use trimtab_load::load::Load;
+use trimtab_load::rate::Fault;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::summary::Summary;
 use trimtab_proto::internal::v1::{RequestCount, ServiceCheckpoint};
@@ -29,6 +31,7 @@ use trimtab_registry::timestamp::Timestamp;
 use self::cold_start::ColdStarts;
 use self::compression::Compression;
 use self::in_flight::InFlight;
+use self::reporters::Reporters;
 use crate::assessment::{Assessment, Classification, Context};
 use crate::checkpoint::has_verdict;
 use crate::clock::Clock;
@@ -42,6 +45,7 @@ use crate::moves::Findings;
 use crate::queries::QueryWindows;
 use crate::reason::{Clause, Reason};
 use crate::sides::{Side, Sides};
+use crate::signals::callers::CallerComparisons;
 use crate::signals::options::{settings_for, signals_for};
 use crate::signals::{
     Comparison, ERROR_RATE, IN_FLIGHT, LATENCY, RESTARTS, SUCCESS_RATE, Signal, Source, TRAFFIC,
@@ -60,6 +64,8 @@ pub(crate) struct Analysis {
     signals: Vec<SignalState>,
     shared: SharedState,
     health: Health,
+    reporters: Reporters,
+    callers: CallerComparisons,
     pub(crate) metrics: Metrics,
     pub(crate) query_windows: QueryWindows,
     compression: Compression,
@@ -113,6 +119,10 @@ struct SharedState {
     /// back. These are assumed to be long-lived streams. `None` until measured.
     #[prost(double, optional, tag = "6")]
     preexisting_streams: Option<f64>,
+    #[prost(message, optional, tag = "7")]
+    reporters: Option<Reporters>,
+    #[prost(message, optional, tag = "8")]
+    callers: Option<CallerComparisons>,
 }
 
 /// State that triggers an immediate checkpoint when it changes.
@@ -157,8 +167,9 @@ impl Analysis {
         let mut shared = SharedState::decode(&checkpoint.shared[..]).unwrap_or_default();
         let health = shared.health.take();
         // A checkpoint without a verdict belongs to a new rollout. Any shared state in it came from
-        // an earlier bake, so reset the clock and the stream count.
+        // an earlier bake, so reset the clock, the stream count and what callers reported.
         if checkpoint.analysis.is_none() {
+            (shared.reporters, shared.callers) = (None, None);
             shared.preexisting_streams = None;
             shared.clock = Clock::new(baseline_minutes, interval_seconds(plan));
         }
@@ -171,6 +182,8 @@ impl Analysis {
         };
         Self {
             signals: signals.collect(),
+            reporters: shared.reporters.take().unwrap_or_default(),
+            callers: shared.callers.take().unwrap_or_default(),
             shared,
             health: Health::new(health, baseline_minutes, plan, settings),
             metrics: Metrics::default(),
@@ -198,6 +211,8 @@ impl Analysis {
 
         let shared = SharedState {
             health: Some(self.health.state.clone()),
+            reporters: Some(self.reporters.to_stored()),
+            callers: Some(self.callers.to_stored()),
             ..self.shared.clone()
         };
         let bypass = self.bypass.clone().unwrap_or_default();
@@ -213,12 +228,19 @@ impl Analysis {
         }
     }
 
-    pub(crate) fn start_step(&mut self, step: &Step) {
+    pub(crate) fn start_step(&mut self, rollout: &Rollout, step: &Step) {
         for entry in &mut self.signals {
             if let Some(comparison) = &mut entry.comparison {
                 comparison.start_step();
             }
         }
+
+        // Apart from undoing a step back, only an operator can advance past a caller's evidence.
+        let is_advance = step.share > self.verdict.basis_points && rollout.phase.detour().is_none();
+        if is_advance && rollout.overruled.contains(&Cause::WorseForCaller) {
+            self.callers.overrule();
+        }
+        self.callers.start_step();
 
         let is_step_back = step.share < self.verdict.basis_points;
         self.health.start_step(is_step_back);
@@ -255,6 +277,11 @@ impl Analysis {
 
     pub(crate) fn has_baseline(&self) -> bool {
         self.health.has_baseline()
+    }
+
+    /// Names the callers behind the releases' figures, with their counts of `fault`.
+    pub(crate) fn reporters(&self, fault: Fault) -> Option<Finding> {
+        self.reporters.finding(fault)
     }
 
     /// Restarts the step's timer, keeping the accumulated evidence.
@@ -310,6 +337,7 @@ impl Analysis {
             }
 
             self.add_to_totals(&interval);
+            self.reporters.record(&interval);
             self.scraped = interval.scraped_loads(canary);
             self.bypass = if plan.allow_bypass {
                 None
@@ -494,7 +522,7 @@ impl Analysis {
         &mut self,
         context: &Context<'_>,
         interval: &Interval,
-    ) -> Vec<(&'static str, Assessment)> {
+    ) -> Vec<(&'static Signal, Assessment)> {
         let earlier_results = std::mem::take(&mut self.verdict.signals);
         self.needs_checkpoint = false;
 
@@ -511,7 +539,7 @@ impl Analysis {
                 .find(|result| result.name == signal.name);
             let assessment = entry.assess(context, interval, &self.health, earlier);
             self.needs_checkpoint |= assessment.needs_checkpoint;
-            assessments.push((signal.name, assessment));
+            assessments.push((signal, assessment));
         }
 
         // Give passing and skipped signals the same sort key, so that they stay in the order in
@@ -530,14 +558,15 @@ impl Analysis {
         findings: &mut Findings,
     ) {
         let assessments = self.assess_signals(context, interval);
+        let mut worse_for_caller = self.callers.record(context, interval);
         let formatter = MessageFormatter::new(context.rollout, context.canary);
         let service = || context.canary.service.clone();
 
         // Report crashes first, since any errors are probably a symptom of them.
         let crashes = assessments
             .iter()
-            .find(|(name, assessment)| {
-                *name == RESTARTS
+            .find(|(signal, assessment)| {
+                signal.name == RESTARTS
                     && assessment.classification != Classification::Skipped
                     && !assessment.findings.is_empty()
             })
@@ -545,14 +574,33 @@ impl Analysis {
 
         let mut bad_response_rate = 0.0;
         let mut control_loss = None;
-        for (name, assessment) in assessments {
-            control_loss = control_loss.or(assessment.control_loss);
+        for (signal, mut assessment) in assessments {
+            let name = signal.name;
+            control_loss = control_loss.or(assessment.control_loss.take());
             if assessment.classification == Classification::WorseCount {
                 bad_response_rate += assessment.bad_response_rate;
             }
 
             let classification = assessment.classification;
+            let mut verdict = classification.verdict(name);
+            if let Some(worse) = worse_for_caller.take_if(|worse| worse.signal == name) {
+                let finding = Finding::from(worse.finding);
+                let found = self.reporters.add_to(name, vec![finding.clone()]);
+                let clause = Clause::Found(service(), found);
+                findings.worse_for_caller = Some(Reason::new(Cause::WorseForCaller, clause));
+
+                if verdict != SignalVerdict::Fail {
+                    verdict = SignalVerdict::Inconclusive;
+                    assessment.add_finding(finding);
+                }
+            }
+
             let message = formatter.message(&assessment.findings);
+            if classification > Classification::Skipped && signal.uses_load_reports(interval.origin)
+            {
+                assessment.findings = self.reporters.add_to(name, assessment.findings);
+            }
+
             let cause = cause_for(classification);
             let reason = match &crashes {
                 Some(crashes)
@@ -567,11 +615,19 @@ impl Analysis {
             findings.signals.push((classification, reason));
             self.verdict.signals.push(SignalResult {
                 name: name.to_owned(),
-                verdict: classification.verdict(name).into(),
+                verdict: verdict.into(),
                 message,
                 metrics: assessment.metrics,
             });
         }
+
+        // A caller's evidence may have made a passing signal inconclusive, and those come first.
+        self.verdict.signals.sort_by_key(|result| {
+            matches!(
+                result.verdict(),
+                SignalVerdict::Pass | SignalVerdict::Skipped
+            )
+        });
 
         // A slow control is still better than a canary that returns errors, so `worse_control`
         // needs to know whether the canary is failing.
@@ -582,7 +638,8 @@ impl Analysis {
         let problem = problem.map(Finding::Control);
         self.verdict.control_problem = formatter.message(problem.as_slice());
         findings.worse_control = problem.map(|problem| {
-            Reason::new(Cause::ControlWorse, Clause::Found(service(), vec![problem]))
+            let found = self.reporters.add_to(SUCCESS_RATE, vec![problem]);
+            Reason::new(Cause::ControlWorse, Clause::Found(service(), found))
         });
         findings.conditions = self.health.conditions(context);
     }

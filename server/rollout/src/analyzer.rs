@@ -122,7 +122,7 @@ impl Analyzer {
 
         let step = Step::new(&rollout.plan, index);
         for service in &mut self.services {
-            service.start_step(&step);
+            service.start_step(rollout, &step);
         }
     }
 

@@ -9,7 +9,7 @@ use trimtab_registry::rollout::{Cause, Finding, Rollout, State};
 
 use crate::signals::SERVICE;
 
-const CAUSES: [(Cause, RolloutCause); 13] = [
+const CAUSES: [(Cause, RolloutCause); 14] = [
     (Cause::None, RolloutCause::None),
     (Cause::Operator, RolloutCause::Operator),
     (Cause::Check, RolloutCause::Check),
@@ -23,6 +23,7 @@ const CAUSES: [(Cause, RolloutCause); 13] = [
     (Cause::ServiceWorse, RolloutCause::ServiceWorse),
     (Cause::NoData, RolloutCause::NoData),
     (Cause::CanarySuspected, RolloutCause::CanarySuspected),
+    (Cause::WorseForCaller, RolloutCause::WorseForCaller),
 ];
 
 /// Converts a cause to its protobuf representation.

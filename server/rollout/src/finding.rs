@@ -5,7 +5,7 @@
     reason = "each variant is described by its text in `messages`"
 )]
 
-use trimtab_load::rate::Fault;
+use trimtab_load::rate::{Fault, Rate};
 use trimtab_proto::requests::Status;
 use trimtab_proto::v1::Metric;
 use trimtab_registry::name::{GroupName, InstanceId};
@@ -54,6 +54,12 @@ pub enum Finding {
         signal: &'static str,
     },
     SuggestDrain(InstanceId),
+    /// The callers that contributed most to the releases' figures, and how many others there are.
+    Reporters {
+        fault: Fault,
+        listed: Vec<Reporter>,
+        others: usize,
+    },
     /// A previous leader's finding. Checkpoints only store a finding's text.
     Stored(String),
 }
@@ -83,8 +89,13 @@ pub enum Errors {
     WithEarlierSteps(Tally),
     /// The number of requests that couldn't reach any canary instance.
     Unreachable(u64),
-    /// The identity of the caller that reported the most faults.
-    TopCaller(String),
+    /// One caller's own rates. The canary is also worse for `others` more callers.
+    ForCaller {
+        caller: String,
+        fault: Fault,
+        rates: Rates,
+        others: usize,
+    },
     /// The rate during the bake is too high to pass, but there isn't enough evidence to roll back.
     Elevated {
         fault: Fault,
@@ -105,6 +116,13 @@ pub enum Errors {
     OutlierExcluded(Segment),
     /// The number of cold-start errors left out of the analysis.
     ColdStartsExcluded(u64),
+}
+
+/// What one caller has reported since the rollout started.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Reporter {
+    pub name: String,
+    pub faults: Sides<Rate>,
 }
 
 /// An error status, and the method that returned it.

@@ -36,6 +36,8 @@ pub(crate) struct Interval {
     pub(crate) newly_compressed: Vec<String>,
     /// Outgoing requests reported by each release, keyed by dependency.
     pub(crate) outgoing: Sides<BTreeMap<ServiceName, Requests>>,
+    /// Each caller's part of the reported traffic. See [`ServiceLoad::callers`].
+    pub(crate) callers: BTreeMap<String, Interval>,
 }
 
 /// The source of an interval's request counts.
@@ -61,8 +63,6 @@ pub(crate) struct ReleaseTraffic {
     pub(crate) samples: Samples,
     /// Traffic per instance, which only some callers report.
     pub(crate) instances: BTreeMap<InstanceId, Load>,
-    /// Traffic from each caller identity that reported faults. Empty without TLS.
-    pub(crate) identities: Vec<(String, Load)>,
     /// Fraction of the release's traffic that was observed. Below 1 if scrapes are missing.
     pub(crate) coverage: f64,
     /// Cold-start errors that were removed from the counts. They remain in `table`.
@@ -103,7 +103,11 @@ fn outgoing_requests(
 
 impl Interval {
     pub(crate) fn new(service: &ServiceLoad, canary: &Canary) -> Self {
+        let callers = service.callers.iter();
         Self {
+            callers: callers
+                .map(|(name, load)| (name.clone(), Self::new(load, canary)))
+                .collect(),
             sides: groups(canary).map(|groups| ReleaseTraffic::new(service, groups)),
             outgoing: groups(canary).map(|groups| outgoing_requests(service, groups)),
             unroutable_requests: service.groups.get(&None).map_or(0, |load| load.requests),
@@ -262,11 +266,6 @@ impl ReleaseTraffic {
             }
             if let Some(samples) = service.samples.get(&key) {
                 traffic.samples.merge(samples);
-            }
-            for (name, loads) in &service.identities {
-                traffic
-                    .identities
-                    .extend(loads.get(&key).map(|load| (name.clone(), *load)));
             }
         }
         traffic

@@ -21,7 +21,7 @@ use crate::sides::Sides;
 use crate::statistics::tally::{Segment, is_bucket_set};
 use crate::step::{INTERVALS_PER_MINUTE, describe_time};
 
-/// Maximum number of methods or response features listed in a message.
+/// Maximum number of methods, response features or callers listed in a message.
 pub(crate) const LISTED_MAX: usize = 3;
 
 /// Formats the findings for one service.
@@ -115,6 +115,11 @@ impl<'a> MessageFormatter<'a> {
             Finding::SuggestDrain(instance) => {
                 format!("the instances other than {instance} look healthy")
             }
+            Finding::Reporters {
+                fault,
+                listed,
+                others,
+            } => self.format_reporters(*fault, listed, *others),
             Finding::Stored(message) => message.clone(),
         }
     }

@@ -23,7 +23,7 @@ use crate::assessment::Classification;
 use crate::health::Condition;
 use crate::reason::{Clause, Reason};
 use crate::status::next_move::Expected;
-use crate::step::{SETTLING, Stage, TREND, WAIT_MAX, wait_limit};
+use crate::step::{INTERVALS_PER_MINUTE, SETTLING, Stage, TREND, WAIT_MAX, wait_limit};
 
 /// Number of times a rollout can step back before it's held for an operator. A step back for a
 /// short outage counts as half, since it's cheaper and more often a coincidence.
@@ -67,7 +67,7 @@ pub(crate) fn decide(inputs: &Inputs<'_>) -> ActionWithReason {
     }
 
     // The plan can request a rollback instead of a hold. Keep the hold if the rollback is blocked.
-    if action == Action::Hold && inputs.prefers_rollback_to_hold() {
+    if action == Action::Hold && inputs.prefers_rollback_to_hold(reason.cause) {
         let (allowed_action, reason) = restrict(inputs, (Action::RollBack, reason.clone()));
         if allowed_action == Action::RollBack {
             return (allowed_action, reason);
@@ -87,6 +87,7 @@ fn first_matching_row(inputs: &Inputs<'_>) -> ActionWithReason {
         .or_else(|| canary_is_suspected(inputs))
         .or_else(|| baseline_is_missing(inputs))
         .or_else(|| evidence_is_missing(inputs))
+        .or_else(|| canary_is_worse_for_caller(inputs))
         .unwrap_or_else(|| proceed(inputs))
 }
 
@@ -273,7 +274,7 @@ fn canary_is_suspected(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         }
         (false, false) => (
             WAIT_INDEFINITELY,
-            suspicion.expecting(inputs.expected_hold(Some(left))),
+            suspicion.expecting(inputs.expected_hold(Cause::CanarySuspected, Some(left))),
         ),
     })
 }
@@ -296,7 +297,7 @@ fn baseline_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         0 => (Action::Hold, reason),
         left => (
             WAIT_INDEFINITELY,
-            reason.expecting(inputs.expected_hold(Some(left))),
+            reason.expecting(inputs.expected_hold(Cause::Analysis, Some(left))),
         ),
     })
 }
@@ -328,7 +329,21 @@ fn evidence_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     None
 }
 
-/// Row 7, the default: advance when the step is complete. After a step back, the service must also
+/// Row 7: don't advance while one caller's own reports show that the canary is worse.
+///
+/// The extra minute lets the combined reports reach a verdict, which is better than a hold.
+fn canary_is_worse_for_caller(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
+    // Unlike `Inputs::find`, include services whose control looks like the cause, because another
+    // caller may have invented the control's errors.
+    let mut services = inputs.services.iter();
+    let reason = services.find_map(|service| service.worse_for_caller.clone())?;
+    Some((
+        Action::Wait(INTERVALS_PER_MINUTE),
+        reason.and(Clause::CallerCannotRollBack),
+    ))
+}
+
+/// Row 8, the default: advance when the step is complete. After a step back, the service must also
 /// have recovered.
 fn proceed(inputs: &Inputs<'_>) -> ActionWithReason {
     if inputs.is_stepped_back() {

@@ -31,6 +31,7 @@ pub enum Clause {
     AlsoFound(ServiceName, Vec<Finding>),
     Dependency(LikelyCause, Option<RecentChange>),
     BaselineRequired,
+    CallerCannotRollBack,
     AwaitingCallers,
     AwaitingCheck(u32),
     PlannedPause(u32),

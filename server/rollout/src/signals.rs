@@ -9,6 +9,7 @@
 //!
 //! To add a signal, add an entry to [`SIGNALS`] and implement its data source in `signals/`.
 
+pub(crate) mod callers;
 mod count;
 pub(crate) mod counts;
 mod latency;
@@ -207,6 +208,18 @@ impl Signal {
             | Source::Latency
             | Source::Means(..)
             | Source::Queries => false,
+        }
+    }
+
+    /// Returns whether this signal's figures come from callers' load reports.
+    pub(crate) fn uses_load_reports(&self, origin: Origin) -> bool {
+        match self.source {
+            Source::Counts(..) | Source::Latency | Source::Requests | Source::Baseline => {
+                !self.uses_served_requests(origin)
+            }
+            Source::Responses { .. } => true,
+            Source::Means(..) => matches!(self.name, IN_FLIGHT | RESPONSE_SIZE),
+            Source::Restarts { .. } | Source::Queries => false,
         }
     }
 

@@ -249,4 +249,5 @@ enumeration!(Cause {
     10 ServiceWorse,
     11 CanarySuspected,
     12 NoData,
+    13 WorseForCaller,
 });

@@ -123,6 +123,8 @@ pub enum Cause {
     CanarySuspected,
     /// The release was accepted although its traffic wasn't analyzed.
     NoData,
+    /// One caller's own reports show that a canary is worse, although the combined reports don't.
+    WorseForCaller,
 }
 
 /// A cause with its explanation.

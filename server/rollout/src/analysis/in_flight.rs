@@ -1,5 +1,6 @@
 //! Measures how the number of in-flight requests changes from one interval to the next.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::interval::Interval;
@@ -9,6 +10,7 @@ use crate::sides::{Side, Sides};
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
     mean: Option<Sides<f64>>,
+    callers: BTreeMap<String, InFlight>,
 }
 
 impl InFlight {
@@ -19,6 +21,15 @@ impl InFlight {
         let before = self.mean.replace(mean).unwrap_or(mean);
         for side in Side::BOTH {
             interval.sides[side].in_flight_change = mean[side] - before[side];
+        }
+
+        self.callers
+            .retain(|name, _| interval.callers.contains_key(name));
+        for (name, own) in &mut interval.callers {
+            self.callers
+                .entry(name.clone())
+                .or_default()
+                .record(own, length);
         }
     }
 }

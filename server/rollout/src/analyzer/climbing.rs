@@ -132,7 +132,7 @@ impl Analyzer {
         }
 
         let finding = if step.relies_on_baseline {
-            summary::describe_whole_service(&self.services)
+            summary::describe_whole_service(rollout, &self.services)
         } else if rollout.is_at_last_step() {
             summary::describe_completion(rollout, &self.services)
         } else {

@@ -226,7 +226,7 @@ impl Analyzer {
             Action::Wait(limit) => {
                 let left = limit.saturating_sub(self.progress.waited_intervals);
                 let until_counting = self.until_wait_counts(rollout, &reason);
-                Some(inputs.expected_hold(until_counting.map(|first| first + left)))
+                Some(inputs.expected_hold(reason.cause, until_counting.map(|first| first + left)))
             }
             _ => None,
         });

@@ -1,11 +1,12 @@
 //! Messages about failed and unsuccessful requests.
 
+use trimtab_load::rate::Fault;
 use trimtab_proto::requests::{Status, method};
 use trimtab_registry::plural::{format_count, pluralize};
 
 use super::{MessageFormatter, format_exclusion, percent};
-use crate::finding::{Errors, MethodError, Rates};
-use crate::sides::Sides;
+use crate::finding::{Errors, MethodError, Rates, Reporter};
+use crate::sides::{Side, Sides};
 use crate::statistics::tally::Tally;
 
 /// Upper bounds of at least this percentage are shown without decimals.
@@ -96,7 +97,30 @@ impl MessageFormatter<'_> {
                 "{} couldn't reach any canary instance",
                 pluralize(requests, "request")
             ),
-            Errors::TopCaller(identity) => format!("top reporting caller: {identity}"),
+            Errors::ForCaller {
+                caller,
+                fault,
+                rates,
+                others,
+            } => {
+                let FormattedRates {
+                    count,
+                    rate,
+                    control_rate,
+                } = format_rates(rates);
+                let also = match others {
+                    0 => String::new(),
+                    _ => format!(
+                        ", and is also worse for {}",
+                        pluralize(others, "other caller")
+                    ),
+                };
+                format!(
+                    "according to {caller}, {full_name} has {} of {rate} ({count} requests), \
+                     against {control_rate} for {control}{also}",
+                    fault.rate_phrase(),
+                )
+            }
             Errors::Elevated { fault, counts } => format!(
                 "{full_name} has {} of {} ({} requests), against {} for {control}",
                 fault.rate_phrase(),
@@ -144,6 +168,42 @@ impl MessageFormatter<'_> {
                 pluralize(failures, "cold-start error")
             ),
         }
+    }
+
+    pub(super) fn format_reporters(
+        &self,
+        fault: Fault,
+        listed: &[Reporter],
+        others: usize,
+    ) -> String {
+        let outcome = match fault {
+            Fault::Failure => "failed",
+            Fault::Unsuccessful => "unsuccessful",
+        };
+        let releases = Sides::new(&self.full_name, &self.control);
+
+        let describe = |Reporter { name, faults }: &Reporter| {
+            let sides = Side::BOTH
+                .into_iter()
+                .filter(|side| faults[*side].requests > 0);
+            let counts = Vec::from_iter(sides.map(|side| {
+                format!(
+                    "{}: {} {outcome}",
+                    releases[side],
+                    format_tally(faults[side].into())
+                )
+            }));
+            if counts.is_empty() {
+                format!("{name} (no requests)")
+            } else {
+                format!("{name} ({})", counts.join("; "))
+            }
+        };
+        let mut callers = Vec::from_iter(listed.iter().map(describe));
+        if others > 0 {
+            callers.push(format!("and {others} more"));
+        }
+        format!("reports so far came from {}", callers.join(", "))
     }
 
     fn format_error_rates(&self, rates: Sides<f64>) -> String {

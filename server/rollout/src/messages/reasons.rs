@@ -81,6 +81,9 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> Vec<String> {
             "the release can't be analyzed above 50%, because there is no baseline from the \
              previous release",
         ),
+        Clause::CallerCannotRollBack => {
+            String::from("an individual caller's reports can hold a release, but not roll it back")
+        }
         Clause::AwaitingCallers => "polling callers haven't picked up the new weights yet".into(),
         Clause::AwaitingCheck(share) => format!(
             "the {}% step passed and is waiting for the deploy job's --check",

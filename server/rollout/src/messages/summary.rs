@@ -1,9 +1,11 @@
 //! The summary shown when a rollout ships or a bake passes.
 
+use trimtab_load::rate::Fault;
 use trimtab_proto::v1::{CanaryAnalysis, SignalResult, SignalVerdict};
 use trimtab_registry::plural::{format_count, pluralize};
 use trimtab_registry::rollout::{Cause, Finding, IfNoData, Rollout};
 
+use super::MessageFormatter;
 use crate::analysis::Analysis;
 use crate::checkpoint::service_skip_reason;
 use crate::signals::options::signals_for;
@@ -36,6 +38,7 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> F
         (Cause::NoData, NO_DATA.to_owned())
     };
     let mut sentences = vec![verdict];
+    sentences.extend(describe_reporters(rollout, services));
 
     // For low-traffic services, this message shows how uncertain the error rate is.
     for result in signal_results(&bakes, ERROR_RATE) {
@@ -53,6 +56,16 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> F
     // Several services can produce the same sentence.
     sentences.dedup();
     Finding { cause, sentences }
+}
+
+/// Names the callers whose reports each service's verdict rests on.
+fn describe_reporters(rollout: &Rollout, services: &[Analysis]) -> Vec<String> {
+    let services = rollout.canaries.iter().zip(services);
+    let sentences = services.filter_map(|(canary, service)| {
+        let reporters = service.reporters(Fault::Failure)?;
+        Some(MessageFormatter::new(rollout, canary).format_finding(&reporters))
+    });
+    sentences.collect()
 }
 
 /// Lists the signals that were ignored, or that at least one service skipped for lack of data.
@@ -84,7 +97,7 @@ fn signal_results<'a>(
 }
 
 /// Summarizes a bake that only compared the service with its baseline.
-pub(crate) fn describe_whole_service(services: &[Analysis]) -> Finding {
+pub(crate) fn describe_whole_service(rollout: &Rollout, services: &[Analysis]) -> Finding {
     let verdicts = || services.iter().map(|service| &service.verdict);
     if let Some(reason) = verdicts().find_map(service_skip_reason) {
         return Finding::new(Cause::NoData, format!("nothing was compared: {reason}"));
@@ -95,7 +108,9 @@ pub(crate) fn describe_whole_service(services: &[Analysis]) -> Finding {
 
     let requests = format_requests(verdicts().map(|verdict| verdict.canary_requests).sum());
     let verdict = format!("the service is within its baseline thresholds after {requests}");
-    Finding::new(Cause::None, verdict)
+    describe_reporters(rollout, services)
+        .into_iter()
+        .fold(Finding::new(Cause::None, verdict), Finding::and)
         .and("not checked: small regressions, which need a bake at 50% or less")
 }
 

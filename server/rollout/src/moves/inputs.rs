@@ -21,6 +21,8 @@ pub(crate) struct Findings {
     pub(crate) signals: Vec<(Classification, Reason)>,
     /// Set if the control is the worse release, which makes a rollback unsafe.
     pub(crate) worse_control: Option<Reason>,
+    /// Set if one caller's own reports show that the canary is worse.
+    pub(crate) worse_for_caller: Option<Reason>,
     pub(crate) conditions: Sides<Condition>,
 }
 
@@ -156,11 +158,11 @@ impl Inputs<'_> {
             || (matches!(reason.cause, Cause::Analysis | Cause::CanarySuspected) && has_no_source)
     }
 
-    /// Returns what happens when a wait times out after `intervals`.
-    pub(crate) fn expected_hold(&self, intervals: Option<u32>) -> Expected {
+    /// Returns what happens when a wait for `cause` times out after `intervals`.
+    pub(crate) fn expected_hold(&self, cause: Cause, intervals: Option<u32>) -> Expected {
         if self.rollout.is_held() || !self.rollout.is_live() {
             Expected::Nothing
-        } else if self.prefers_rollback_to_hold() && allows(self, Action::RollBack) {
+        } else if self.prefers_rollback_to_hold(cause) && allows(self, Action::RollBack) {
             Expected::RollBackInsteadOfHold(intervals)
         } else {
             Expected::Hold(intervals)
@@ -208,9 +210,12 @@ impl Inputs<'_> {
     }
 
     /// Returns whether to roll back instead of holding, so that a deploy pipeline can finish.
-    pub(super) fn prefers_rollback_to_hold(&self) -> bool {
+    ///
+    /// One caller's evidence is never enough for that, since it may be false.
+    pub(super) fn prefers_rollback_to_hold(&self, cause: Cause) -> bool {
         let rollout = self.rollout;
         rollout.plan.if_held == IfHeld::RollBack
+            && cause != Cause::WorseForCaller
             && !rollout.is_paused()
             && self.is_control_trusted()
     }

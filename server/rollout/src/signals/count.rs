@@ -1,5 +1,5 @@
 //! Tracks the statistical evidence and step totals for one fault rate. The rate may cover all
-//! requests, one method or one response feature.
+//! requests, one method, one caller or one response feature.
 
 use prost::Message;
 use trimtab_load::rate::significantly_exceeds;
@@ -129,10 +129,15 @@ impl Totals {
     /// Returns whether a one-off test shows that the canary is worse, even without its worst
     /// segment.
     pub(super) fn is_worse(&self) -> bool {
+        self.is_worse_at(ALPHA)
+    }
+
+    /// Like [`Self::is_worse`], at the significance level `alpha`.
+    pub(super) fn is_worse_at(&self, alpha: f64) -> bool {
         let canary = self.canary.without_worst();
         self.threshold()
             .is_some_and(|threshold| canary.mean() > Some(threshold))
-            && canary.p_value_above(self.control) < ALPHA
+            && canary.p_value_above(self.control) < alpha
     }
 
     /// Returns whether the canary is significantly worse than the control and could be above the

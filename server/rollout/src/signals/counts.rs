@@ -32,14 +32,14 @@ use crate::interval::{Interval, Origin, row_faults};
 use crate::outliers::ReleaseOutliers;
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
-use crate::statistics::tally::{Breakdown, SEGMENTS_MAX, Tally, is_bucket_set};
+use crate::statistics::tally::{Breakdown, Tally, is_bucket_set};
 use crate::step::{DECAY, INTERVALS_PER_MINUTE, Stage};
 
 /// Maximum number of methods in a checkpoint. Checkpoints are written often, so must stay small.
 const STORED_METHODS_MAX: usize = 3;
 
 /// Maximum number of segments that a checkpoint stores for each fault rate.
-const STORED_SEGMENTS_MAX: usize = 3;
+pub(super) const STORED_SEGMENTS_MAX: usize = 3;
 
 /// If an interval has fewer requests than this, the traffic split is estimated from the route's
 /// weights. The observed request counts would be too noisy.
@@ -83,11 +83,9 @@ pub(super) struct Counts {
     outliers: Sides<ReleaseOutliers>,
     /// The control's recent faults, by bucket set.
     control_bucket_sets: Breakdown,
-    /// The canary's faults in this step, by method and status. This field and the next two are only
+    /// The canary's faults in this step, by method and status. This field and the next are only
     /// used in messages.
     statuses: Table,
-    /// The canary's faults in this step, by caller.
-    faults_by_caller: BTreeMap<String, u64>,
     /// Requests in this step that couldn't reach the canary.
     unreachable_requests: u64,
 }
@@ -119,7 +117,6 @@ impl Comparison for Counts {
         bake.start_step();
         self.last_minute.clear();
         self.statuses = Table::default();
-        self.faults_by_caller.clear();
         self.unreachable_requests = 0;
     }
 
@@ -131,8 +128,9 @@ impl Comparison for Counts {
         let evidence_before = self.strongest_test(context).evidence;
         if interval.requests() > 0 {
             self.record_overall(context, interval);
-            self.record_callers(interval);
             self.record_methods(context, interval);
+            let unreachable = interval.sides.canary.load.unreachable;
+            self.unreachable_requests = self.unreachable_requests.saturating_add(unreachable);
         }
 
         let StrongestTest { evidence, method } = self.strongest_test(context);
@@ -182,7 +180,6 @@ impl Counts {
             outliers: Sides::from_fn(|side| ReleaseOutliers::new(side, fault)),
             control_bucket_sets: Breakdown::default(),
             statuses: Table::default(),
-            faults_by_caller: BTreeMap::new(),
             unreachable_requests: 0,
         }
     }
@@ -220,22 +217,6 @@ impl Counts {
             Some(newest) if context.clock.idle_intervals > 0 => newest.merge(&totals),
             _ => {
                 self.last_minute.push(totals);
-            }
-        }
-    }
-
-    /// Records which callers saw the canary's faults, and how many requests couldn't reach it.
-    fn record_callers(&mut self, interval: &Interval) {
-        let canary = &interval.sides.canary;
-        self.unreachable_requests = self
-            .unreachable_requests
-            .saturating_add(canary.load.unreachable);
-        for (identity, load) in &canary.identities {
-            if self.faults_by_caller.len() < SEGMENTS_MAX
-                || self.faults_by_caller.contains_key(identity)
-            {
-                *self.faults_by_caller.entry(identity.clone()).or_default() +=
-                    self.fault.rate(load).faults;
             }
         }
     }
@@ -365,13 +346,6 @@ impl Counts {
 
         if self.fault == Fault::Failure && self.unreachable_requests > 0 {
             assessment.add_finding(Errors::Unreachable(self.unreachable_requests));
-        }
-        let callers = self
-            .faults_by_caller
-            .iter()
-            .filter(|(_, faults)| **faults > 0);
-        if let Some((identity, _)) = callers.max_by_key(|(_, faults)| **faults) {
-            assessment.add_finding(Errors::TopCaller(identity.clone()));
         }
 
         if self.fault != Fault::Failure {

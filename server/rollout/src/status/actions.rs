@@ -1,10 +1,12 @@
 //! Lists what an operator can do about a deploy, best first.
 
 use trimtab_proto::internal::v1::Diagnosis;
-use trimtab_proto::v1::{Action, ActionKind, Alarm, AlarmKind, DeployCondition, SuggestedAction};
+use trimtab_proto::v1::{
+    Action, ActionKind, Alarm, AlarmKind, DeployCondition, RolloutCause, SuggestedAction,
+};
 use trimtab_registry::deploy::{Analysis, Deploy};
 use trimtab_registry::name::GroupName;
-use trimtab_registry::rollout::{Rollout, State};
+use trimtab_registry::rollout::{Cause, Rollout, State};
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
@@ -88,10 +90,10 @@ impl Situation<'_> {
         }
 
         if let Some(rollout) = live {
-            let promote = if rollout.is_held() {
-                "To continue anyway"
-            } else {
-                ""
+            let promote = match rollout.finding.cause {
+                _ if !rollout.is_held() => "",
+                Cause::WorseForCaller => "To continue despite that caller's errors",
+                _ => "To continue anyway",
             };
             if !rollout.is_paused() {
                 suggestions.offer("", release.action(ActionKind::Pause));
@@ -226,6 +228,13 @@ impl Situation<'_> {
         if let Some(waits_for) = &self.checkpoint.progress().waits_for {
             if let Some(drain) = &waits_for.drain {
                 suggestions.offer("To continue without the faulty instance", drain.clone());
+            }
+            // Don't suggest a revocation. If anyone is lying, it may well be the other callers.
+            if waits_for.cause() == RolloutCause::WorseForCaller {
+                suggestions.push(
+                    "Check that caller's logs to see whether its errors are real",
+                    None,
+                );
             }
             if waits_for.lacks_data
                 && let Some(restart) = restart::without_data(self.registry, rollout)

@@ -12,6 +12,7 @@
 
 mod bake;
 mod blips;
+mod callers;
 mod cases;
 mod decisions;
 mod dependencies;

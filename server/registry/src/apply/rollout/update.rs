@@ -152,7 +152,10 @@ impl Registry {
         // immediately step back again.
         let cause = rollout.finding.cause;
         let was_stopped = rollout.is_held() || rollout.phase.detour().is_some();
-        let can_overrule = matches!(cause, Cause::ServiceWorse | Cause::CanarySuspected);
+        let can_overrule = matches!(
+            cause,
+            Cause::ServiceWorse | Cause::CanarySuspected | Cause::WorseForCaller
+        );
         if was_stopped && can_overrule && !rollout.overruled.contains(&cause) {
             rollout.overruled.push(cause);
         }
