@@ -8,6 +8,7 @@
 //!     --ignored --nocapture generated::print
 //! ```
 
+mod callers;
 mod examples;
 mod fleet;
 mod outcome;

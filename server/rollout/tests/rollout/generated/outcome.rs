@@ -1,5 +1,6 @@
 //! Runs a generated service's rollout, and scores its moves by the harm they actually cause.
 
+use trimtab_load::service_load::ServiceLoad;
 use trimtab_registry::rollout::{Plan, State};
 
 use super::service::Service;
@@ -43,6 +44,16 @@ pub(crate) fn run(service: &Service, seed: u64) -> Outcome {
 }
 
 pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
+    run_with_reports(service, seed, plan, |_| {})
+}
+
+/// Like [`run_plan`], but lets `amend` change each interval's reports before they're analyzed.
+pub(super) fn run_with_reports(
+    service: &Service,
+    seed: u64,
+    plan: Plan,
+    mut amend: impl FnMut(&mut ServiceLoad),
+) -> Outcome {
     let mut traffic = Traffic::new(service, seed);
     let plan = Plan {
         if_no_data: service.if_no_data,
@@ -87,7 +98,8 @@ pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
         traffic.scale(&mut run.log, at);
         traffic.update_backlog(at);
         if rollout.is_under_analysis() {
-            let load = traffic.interval(&run.log, at);
+            let mut load = traffic.interval(&run.log, at);
+            amend(&mut load);
             run.add(load);
         } else {
             run.log.now_ms += (1e3 * INTERVAL_SECONDS) as u64;
