@@ -20,7 +20,6 @@ use trimtab_registry::instance::Status;
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::view::ServiceView;
 
-pub(crate) use self::checks::ERROR_RATE_THRESHOLD;
 use self::excess::Excess;
 use self::requests::{RequestWindow, Scope};
 use crate::load::LOAD_WINDOW;

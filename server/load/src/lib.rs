@@ -26,6 +26,7 @@ pub mod recent_history;
 pub mod samples;
 pub mod scrape;
 pub mod service_load;
+pub mod service_rates;
 pub mod summary;
 pub mod table;
 pub mod threshold;

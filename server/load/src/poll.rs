@@ -10,11 +10,11 @@ use trimtab_registry::replica::ReplicaId;
 
 use crate::causes::FailedRequests;
 use crate::dependencies::Requests;
-use crate::findings::ERROR_RATE_THRESHOLD;
 use crate::load::parse_target_group;
 use crate::rate::{FAILURES_MIN, Rate};
 use crate::samples::Samples;
 use crate::service_load::{ClusterLoad, Routing, ServiceLoad};
+use crate::service_rates::ERROR_RATE_THRESHOLD;
 use crate::table::Table;
 use crate::totals;
 

@@ -4,22 +4,13 @@ use trimtab_registry::instance::Status;
 use trimtab_registry::name::GroupName;
 
 use super::remainders::Remainders;
-use super::requests::{RequestWindow, ServiceRates, client_fault_rate};
+use super::requests::{RequestWindow, client_fault_rate};
 use super::{Finding, Subject};
 use crate::load::Load;
 use crate::rate::{
-    ALPHA, FAILURES_MIN, Fault, Rate, estimate_if_much_slower, is_within_noise,
-    median_if_much_faster,
+    ALPHA, FAILURES_MIN, Fault, Rate, estimate_if_much_slower, median_if_much_faster,
 };
-
-/// Service-wide error rate that produces a finding even with no other release to compare against.
-pub(crate) const ERROR_RATE_THRESHOLD: f64 = 0.05;
-
-/// Highest error rate that can be considered normal for a service.
-pub(super) const NORMAL_ERROR_RATE_MAX: f64 = 0.5;
-
-/// Error rate of a healthy service. Random variation around it must not produce a finding.
-const HEALTHY_ERROR_RATE: f64 = 0.01;
+use crate::service_rates::{ERROR_RATE_THRESHOLD, ServiceRates, is_significantly_high};
 
 impl RequestWindow<'_> {
     /// Returns all findings for this window.
@@ -239,23 +230,14 @@ impl RequestWindow<'_> {
 
     /// Reports a high service-wide error rate.
     pub(super) fn service_error_finding(&self) -> Option<Finding> {
-        let ServiceRates {
-            all,
-            unambiguous,
-            no_instance,
-        } = self.service_rates();
-        let is_significant = |rate: Rate| {
-            rate.fraction() >= ERROR_RATE_THRESHOLD
-                && !is_within_noise(rate.faults, rate.requests, HEALTHY_ERROR_RATE)
-        };
-        let is_high = |rate: Rate| rate.faults >= FAILURES_MIN && is_significant(rate);
-        let is_unusual = all.fraction() > NORMAL_ERROR_RATE_MAX
-            || all.is_significantly_above(self.service.prior_error_rate);
-        let is_elevated = is_high(unambiguous) || (is_high(all) && is_unusual);
-        if !is_elevated {
+        let service_rates = self.service_rates();
+        if !service_rates.is_outage(self.service.prior_error_rate) {
             return None;
         }
 
+        let ServiceRates {
+            all, no_instance, ..
+        } = service_rates;
         let amount = if all.faults == all.requests {
             format!("all {} requests", all.requests)
         } else {
@@ -272,7 +254,7 @@ impl RequestWindow<'_> {
         );
         let fails_like_the_others = |rate: &Rate| {
             // A small canary has too few requests for the usual minimum number of errors.
-            is_significant(*rate)
+            is_significantly_high(*rate)
                 && !rates
                     .iter()
                     .any(|other| rate.is_significantly_above(*other))

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use trimtab_registry::name::GroupName;
 
-use super::checks::{ERROR_RATE_THRESHOLD, NORMAL_ERROR_RATE_MAX};
 use super::remainders::Remainders;
-use super::requests::{RequestWindow, ServiceRates, client_fault_rate};
+use super::requests::{RequestWindow, client_fault_rate};
 use super::{Finding, Subject};
 use crate::rate::{
     FAULT_ALARM_THRESHOLD, Fault, LATENCY_ALARM_THRESHOLD, Rate, SLOW_FRACTION, chernoff_bound,
 };
+use crate::service_rates::{ERROR_RATE_THRESHOLD, NORMAL_ERROR_RATE_MAX, ServiceRates};
 
 /// Significance level for concluding that a rate has dropped below its threshold.
 const RECOVERY_ALPHA: f64 = 1e-3;

@@ -14,6 +14,7 @@ use crate::outliers::Outlier;
 use crate::rate::{Fault, Rate};
 use crate::recent_history::BeforeSwitch;
 use crate::service_load::ServiceLoad;
+use crate::service_rates::ServiceRates;
 
 /// Which releases to evaluate, and what to compare them with.
 #[derive(Debug)]
@@ -39,15 +40,6 @@ pub(super) struct RequestWindow<'a> {
     /// Whether the window lies entirely after the last route change.
     pub(super) is_settled: bool,
     pub(super) before_switch: Option<&'a BeforeSwitch>,
-}
-
-/// Service-wide error rates.
-pub(super) struct ServiceRates {
-    pub(super) all: Rate,
-    /// The error rate excluding errors that may be routine, such as NOT_FOUND from a gRPC client.
-    pub(super) unambiguous: Rate,
-    /// Requests for which no instance was available.
-    pub(super) no_instance: u64,
 }
 
 impl Scope {
@@ -135,11 +127,6 @@ impl<'a> RequestWindow<'a> {
 
     pub(super) fn service_rates(&self) -> ServiceRates {
         let no_instance = self.loads.get(&None).map_or(0, |load| load.requests);
-        let mut all = Rate {
-            requests: no_instance,
-            faults: no_instance,
-        };
-        let mut unambiguous = all;
 
         // Count only the groups in the route, since traffic to other groups predates a rollback. If
         // no group in the route received traffic, count all groups.
@@ -147,20 +134,7 @@ impl<'a> RequestWindow<'a> {
         if groups.is_empty() {
             groups.extend(self.groups());
         }
-        for (_, load) in groups {
-            // Leave out requests that couldn't reach this group. They're already counted under
-            // another group or as `no_instance`.
-            let rate = Rate::from_requests(load);
-            let faults = rate.faults.saturating_sub(load.ambiguous_errors);
-            all = all.merge(rate);
-            unambiguous = unambiguous.merge(Rate { faults, ..rate });
-        }
-
-        ServiceRates {
-            all,
-            unambiguous,
-            no_instance,
-        }
+        ServiceRates::new(groups.into_iter().map(|(_, load)| load), no_instance)
     }
 }
 
