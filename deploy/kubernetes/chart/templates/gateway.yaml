@@ -33,9 +33,9 @@ spec:
   template:
     metadata:
       labels: {{ merge (dict) $selector (fromYaml $labels) $values.podLabels | toJson }}
-      {{- with $values.podAnnotations }}
-      annotations: {{ toJson . }}
-      {{- end }}
+      {{- /* The init container recreates this volume's contents, so it needn't block a scale-down. */}}
+      {{- $evictable := dict "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" "config" }}
+      annotations: {{ merge (dict) $values.podAnnotations $evictable | toJson }}
     spec:
       {{- include "trimtab.pod" (list $ $values) | nindent 6 }}
       automountServiceAccountToken: false
