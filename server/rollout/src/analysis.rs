@@ -284,6 +284,11 @@ impl Analysis {
         self.reporters.finding(fault)
     }
 
+    /// See [`Health::outage_error_rate`].
+    pub(crate) fn outage_error_rate(&self) -> Option<f64> {
+        self.health.outage_error_rate()
+    }
+
     /// Restarts the step's timer, keeping the accumulated evidence.
     pub(crate) fn restart_clock(&mut self) {
         self.shared.clock.counted_intervals = 0;

@@ -16,12 +16,14 @@ mod comparison;
 mod condition;
 mod control;
 mod faults;
+mod outage;
 mod service;
 mod successes;
 mod window;
 
 use prost::Message;
 use trimtab_load::rate::Fault;
+use trimtab_load::service_rates::ServiceRates;
 use trimtab_load::summary::Summary;
 use trimtab_load::table::Row;
 use trimtab_load::threshold::Threshold;
@@ -217,8 +219,10 @@ impl Health {
         service.failures += Tally::new(client_errors, client_errors.min(uncounted));
         self.state.step_failures += service.failures;
 
+        let loads = Side::BOTH.map(|side| &interval.sides[side].load);
         let mut period = Period {
             service,
+            rates: ServiceRates::new(loads, interval.unroutable_requests),
             sides,
             faults,
             is_control_cold: interval.sides.control.cold_start_errors > 0,

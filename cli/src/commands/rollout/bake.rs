@@ -23,7 +23,7 @@ The bake runs in the registry, so it continues if this command is interrupted, a
 command joins it. For details, see docs/reference/deploys.md.
 
 Exit codes:
-  0  passed, or not analyzed (a first deploy, or no traffic with --if-no-data continue)
+  0  passed, or not analyzed (a first deploy, an outage, or --if-no-data continue)
   5  rolled back, or taken over by another change
   6  held, paused or interrupted; the analysis continues
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use trimtab_load::methods::METHODS_MAX;
-use trimtab_load::rate::significantly_exceeds;
+use trimtab_load::rate::{Rate, significantly_exceeds};
 use trimtab_load::summary::{Summary, median};
 use trimtab_load::table::{Sums, Table};
 use trimtab_load::threshold::Threshold;
@@ -43,6 +43,12 @@ pub(super) struct Baseline {
     /// Median error rate before the rollout.
     #[prost(double, tag = "7")]
     median_error_rate: f64,
+    /// The number of requests that the median is based on.
+    #[prost(uint64, tag = "8")]
+    earlier_requests: u64,
+    /// Whether the service was in an outage when the rollout started.
+    #[prost(bool, tag = "9")]
+    pub(super) is_from_outage: bool,
 }
 
 impl Baseline {
@@ -85,6 +91,8 @@ impl Baseline {
                 median_error_rate
             },
             median_error_rate: median_error_rate.unwrap_or(0.0),
+            earlier_requests: total.failures.requests,
+            is_from_outage: is_outage,
             latency_ms: median_latency.map(|seconds| 1e3 * seconds.max(newest_latency)),
             ..Self::default()
         }
@@ -173,6 +181,11 @@ impl Baseline {
             Some(Tally::new(latency.total, weight * latency.requests))
         });
         weighted.sum()
+    }
+
+    /// Returns the usual error rate before the rollout, which has no requests if it's unknown.
+    pub(super) fn normal_error_rate(&self) -> Rate {
+        (Tally::new(self.median_error_rate, 1.0) * self.earlier_requests as f64).to_rate()
     }
 
     /// Returns the service's normal rate of redirects and client errors.

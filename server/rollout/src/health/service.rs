@@ -256,7 +256,7 @@ impl Health {
         failures.into_iter().chain(latency).collect()
     }
 
-    fn failure_threshold(&self) -> Option<Threshold> {
+    pub(super) fn failure_threshold(&self) -> Option<Threshold> {
         let settings = &self.settings.failures;
         (!settings.is_ignored).then(|| SERVICE_ERROR_THRESHOLD.at_least(settings.threshold))
     }

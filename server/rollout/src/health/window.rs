@@ -1,5 +1,7 @@
 //! Sums the current step's recent traffic.
 
+use trimtab_load::service_rates::ServiceRates;
+
 use super::Health;
 use super::faults::Faults;
 use crate::sides::{Side, Sides};
@@ -23,6 +25,8 @@ pub(super) const WINDOW_INTERVALS: u32 = 30 * INTERVALS_PER_MINUTE;
 #[derive(Debug)]
 pub(super) struct Period {
     pub(super) service: ErrorsAndLatency,
+    /// The errors as alarms count them, including those of outliers and ignored methods.
+    pub(super) rates: ServiceRates,
     pub(super) sides: Sides<ErrorsAndLatency>,
     pub(super) faults: Sides<Faults>,
     /// Whether any of the control's errors were excluded as cold-start errors.

@@ -5,7 +5,7 @@ use trimtab_proto::v1::{CanaryAnalysis, SignalResult, SignalVerdict};
 use trimtab_registry::plural::{format_count, pluralize};
 use trimtab_registry::rollout::{Cause, Finding, IfNoData, Rollout};
 
-use super::MessageFormatter;
+use super::{MessageFormatter, percent};
 use crate::analysis::Analysis;
 use crate::checkpoint::service_skip_reason;
 use crate::signals::options::signals_for;
@@ -30,7 +30,9 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> F
         .any(|signal| signal.name == ERROR_RATE && signal.settings(&rollout.plan).is_ignored);
     let has_analyzed_requests = ignores_errors
         || signal_results(&bakes, ERROR_RATE).all(|result| result.verdict() == SignalVerdict::Pass);
-    let (cause, verdict) = if has_analyzed_requests {
+    let (cause, verdict) = if let Some(outage) = describe_outage(rollout, services) {
+        (Cause::NoData, outage)
+    } else if has_analyzed_requests {
         let requests = format_requests(bakes.iter().map(|bake| bake.canary_requests).sum());
         let verdict = format!("canary analysis found no regression in {requests}");
         (Cause::None, verdict)
@@ -56,6 +58,20 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> F
     // Several services can produce the same sentence.
     sentences.dedup();
     Finding { cause, sentences }
+}
+
+/// Explains why there is no verdict, if a service is failing.
+fn describe_outage(rollout: &Rollout, services: &[Analysis]) -> Option<String> {
+    let mut services = rollout.canaries.iter().zip(services);
+    let (canary, error_rate) =
+        services.find_map(|(canary, service)| Some((canary, service.outage_error_rate()?)))?;
+
+    Some(format!(
+        "{} of requests to {} are failing, which could hide a regression in {}",
+        percent(error_rate),
+        canary.service,
+        canary.group,
+    ))
 }
 
 /// Names the callers whose reports each service's verdict rests on.
@@ -104,6 +120,10 @@ pub(crate) fn describe_whole_service(rollout: &Rollout, services: &[Analysis]) -
     }
     if verdicts().any(|verdict| verdict.canary_requests == 0) {
         return Finding::new(Cause::NoData, NO_DATA);
+    }
+
+    if let Some(outage) = describe_outage(rollout, services) {
+        return Finding::new(Cause::NoData, outage);
     }
 
     let requests = format_requests(verdicts().map(|verdict| verdict.canary_requests).sum());

@@ -95,6 +95,45 @@ fn failing_release_is_rolled_back_from_any_share() {
     }
 }
 
+/// Returns a world in which both releases have recently started to fail 30% of requests.
+fn in_outage() -> World {
+    let mut world = World::with_history(4, HEALTHY);
+    (world.control, world.canary) = (failing(0.3), failing(0.3));
+    world.record(120);
+    world.log.shift("s", canary("v2", 25));
+    world
+}
+
+#[test]
+fn bake_during_an_outage_is_not_analyzed() {
+    let mut world = in_outage();
+    assert_eq!(bake(&mut world), "not analyzed at 2500");
+    assert!(world.message().contains("of requests to s are failing"));
+
+    // The dependency recovers, but the new release keeps failing.
+    world.log.shift("s", switch_to("v2"));
+    world.control = HEALTHY;
+    assert_eq!(bake(&mut world), "not analyzed at 10000");
+}
+
+#[test]
+fn baseline_from_an_outage_only_allows_a_pass_once_the_service_is_back_to_normal() {
+    for (error_rate, stage) in [(0.03, "not analyzed at 10000"), (0.0, "passed at 10000")] {
+        let mut world = in_outage();
+        world.log.shift("s", switch_to("v2"));
+        world.canary = failing(error_rate);
+        assert_eq!(bake(&mut world), stage, "{}", world.message());
+    }
+}
+
+#[test]
+fn rollout_during_an_outage_ships_without_a_verdict() {
+    let mut world = World::small(3, failing(0.3));
+    world.canary = failing(0.3);
+    assert_eq!(world.run_to_verdict(), "completed at 10000");
+    assert_eq!(world.log.rollout().finding.cause, Cause::NoData);
+}
+
 #[test]
 fn release_that_is_slow_since_the_switch_is_not_its_own_baseline() {
     let mut world = with_canary(100, with_latency(2_000.0));
