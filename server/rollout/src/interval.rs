@@ -67,6 +67,8 @@ pub(crate) struct ReleaseTraffic {
     pub(crate) coverage: f64,
     /// Cold-start errors that were removed from the counts. They remain in `table`.
     pub(crate) cold_start_errors: u64,
+    /// Those errors by instance, for the instances that had no success in the same interval.
+    pub(crate) still_cold: BTreeMap<InstanceId, u64>,
     /// Net increase in in-flight requests during the interval.
     ///
     /// Adding this to the completed requests gives the number of requests started. Completions

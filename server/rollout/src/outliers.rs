@@ -43,9 +43,13 @@ impl ReleaseOutliers {
             let rate = segment(faults, id).to_rate();
             let load = traffic.instances.get(id);
             let limit = load.map_or(0, |load| instance_rate(fault, &context.policy, load).faults);
+
+            // Callers soon avoid an instance that never succeeds, so the errors that were excused
+            // as a cold start may be most of the evidence against it.
+            let excused = traffic.still_cold.get(id).copied().unwrap_or(0);
             Rate {
-                faults: rate.faults.min(limit),
-                ..rate
+                requests: rate.requests.saturating_add(excused),
+                faults: rate.faults.min(limit).saturating_add(excused),
             }
         });
     }

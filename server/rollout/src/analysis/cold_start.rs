@@ -57,6 +57,9 @@ impl ColdStarts {
             };
             self.excluded_errors += excluded;
             sample.cold_start_errors += excluded;
+            if excluded > 0 && load.successes() == 0 {
+                sample.still_cold.insert(id.clone(), excluded);
+            }
 
             for load in [load, &mut sample.load] {
                 load.requests = load.requests.saturating_sub(excluded);

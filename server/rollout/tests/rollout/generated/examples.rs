@@ -78,6 +78,18 @@ fn release_with_an_instance_that_callers_avoid_is_held_whenever_it_breaks() {
 }
 
 #[test]
+fn cold_start_does_not_excuse_an_instance_that_never_succeeds() {
+    // Callers only send it about seven requests before the rollout would be over.
+    let service = Service {
+        has_ejection: true,
+        fault: fault(FaultLocation::Machine { is_canary: true }, errors(1.0), 0.0),
+        ..service(40.0)
+    };
+    let is_named = |seed: &u64| run(&service, *seed).summary.message.contains("v2-0");
+    assert!((0..10).filter(is_named).count() >= 8);
+}
+
+#[test]
 fn peak_after_shipping_does_not_go_to_an_old_release_that_was_scaled_down() {
     let service = Service {
         autoscaler: Autoscaler::AfterShipping,
