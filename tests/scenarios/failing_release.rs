@@ -181,6 +181,21 @@ async fn faulty_instance_causes_a_warning_without_blocking_a_switch() {
     );
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn instance_is_not_blamed_for_errors_that_its_group_does_not_have() {
+    let switched = switch_after(|reports| {
+        let instances = [("b", 0), ("c", 300)].map(|(id, errors)| InstanceLoad {
+            instance_id: id.to_owned(),
+            errors,
+            requests: 300,
+            ..InstanceLoad::default()
+        });
+        reports.loads[1].instances.extend(instances);
+    });
+    let warnings = switched.await.expect("the release is healthy").join("\n");
+    assert!(!warnings.contains("drain"), "{warnings}");
+}
+
 /// There are enough errors to show that v2 is worse than v1, but too few to show that the failing
 /// instance is worse than any one of its peers.
 #[tokio::test(flavor = "multi_thread")]

@@ -374,6 +374,8 @@ impl WatchStream {
         {
             let load = reports::convert::load(group_load).map_err(from_invalid)?;
             let subject = Subject::new(&present.view, group.clone()).by_rule(group_load.by_rule);
+
+            let mut unassigned = load.load;
             for reported in group_load.instances.iter().take(REPORTED_INSTANCES_MAX) {
                 let id = InstanceId::parse(&reported.instance_id).map_err(from_invalid)?;
                 let instance = present.view.instances.get(&id);
@@ -382,7 +384,7 @@ impl WatchStream {
                         instance: Some(id),
                         ..subject.clone()
                     };
-                    let load = reports::convert::instance_load(reported);
+                    let load = reports::convert::instance_load(reported, &mut unassigned);
                     validated.loads.push((subject, load.into()));
                 }
             }

@@ -22,14 +22,24 @@ pub(crate) fn time_in_flight(requests: u64) -> Duration {
     REPORT_INTERVAL.saturating_mul(u32::try_from(requests).unwrap_or(u32::MAX))
 }
 
-/// Converts a per-instance report entry.
-pub(crate) fn instance_load(reported: &v1::InstanceLoad) -> Load {
+/// Converts a per-instance report entry, and takes its counts out of the `unassigned` ones.
+///
+/// Verdicts name callers by their group totals, so a caller must not be able to blame an instance
+/// for errors that those don't include.
+pub(crate) fn instance_load(reported: &v1::InstanceLoad, unassigned: &mut Load) -> Load {
+    let take = |count: u64, left: &mut u64| {
+        let taken = count.min(*left);
+        *left -= taken;
+        taken
+    };
+
+    let errors = take(reported.errors, &mut unassigned.errors);
     Load {
-        requests: reported.requests,
-        errors: reported.errors,
-        ambiguous_errors: reported.overloaded.min(reported.errors),
-        client_errors: reported.client_errors,
-        redirects: reported.redirects,
+        requests: take(reported.requests, &mut unassigned.requests),
+        errors,
+        ambiguous_errors: reported.overloaded.min(errors),
+        client_errors: take(reported.client_errors, &mut unassigned.client_errors),
+        redirects: take(reported.redirects, &mut unassigned.redirects),
         latency_total: Duration::from_micros(reported.latency_micros),
         ..Load::default()
     }
