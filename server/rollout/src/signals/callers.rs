@@ -76,11 +76,15 @@ impl CallerComparisons {
         self.callers.values_mut().for_each(Caller::start_step);
     }
 
-    /// Stops comparing the callers for which the canary is currently worse.
+    /// Stops comparing the caller that the verdict currently names.
+    ///
+    /// The operator hasn't seen the others' evidence, so a forger mustn't get that overruled too.
     pub(crate) fn overrule(&mut self) {
-        let worse = self.callers.iter().filter(|(_, caller)| caller.is_worse());
-        self.overruled.extend(worse.map(|(name, _)| name.clone()));
-        self.callers.retain(|_, caller| !caller.is_worse());
+        let named = Fault::ALL.into_iter().find_map(|fault| self.report(fault));
+        if let Some(Errors::ForCaller { caller, .. }) = named {
+            self.callers.remove(&caller);
+            self.overruled.push(caller);
+        }
     }
 
     /// Records an interval, and returns the caller with the strongest case against the canary.

@@ -351,6 +351,17 @@ fn promotion_only_overrules_the_callers_that_held_the_rollout() {
 }
 
 #[test]
+fn promotion_does_not_overrule_a_caller_that_was_not_named() {
+    let forger = caller("forger", 10.0, [0.0, 0.9]);
+    let mut fixture = Fixture::new(Plan::default(), &[LOAD_TESTER, BILLING, forger]);
+    fixture.assert_held_for("forger");
+
+    fixture.run.log.update_rollout(Action::Promote);
+    fixture.run.analyzer.sync_step(&fixture.run.log.rollout());
+    fixture.assert_held_for("billing");
+}
+
+#[test]
 fn one_instance_or_sticky_user_does_not_hold_a_rollout() {
     let one_instance = Caller {
         has_one_bad_instance: true,
