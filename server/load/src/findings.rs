@@ -140,14 +140,18 @@ impl Evidence<'_> {
 
         // When outliers account for the errors, advise a drain instead of a rollback. An outlier
         // can last for days with hardly any traffic, so don't assume that it does.
-        let is_explained = has_finding(FindingKind::InstanceHighErrorRate)
-            && self
-                .recent_then_long_windows(&scope, &self.long.all)
-                .find(|window| window.service_rates().all.faults >= FAILURES_MIN)
-                .is_some_and(|window| window.is_explained_by_outliers());
+        let has_instance_finding = has_finding(FindingKind::InstanceHighErrorRate);
+        let window = self
+            .recent_then_long_windows(&scope, &self.long.all)
+            .find(|window| window.service_rates().all.faults >= FAILURES_MIN)
+            .filter(|_| has_instance_finding);
+        let is_explained_by =
+            |outliers| window.is_some_and(|window| window.is_explained_by(outliers));
+        let is_release_excused = is_explained_by(&scope.excused);
+        let is_explained = is_explained_by(&scope.outliers);
         for finding in &mut findings {
             match finding.subject {
-                Subject::Service if is_explained => finding.only_release = None,
+                Subject::Service if is_release_excused => finding.only_release = None,
                 Subject::Service => {
                     finding.suspect = self.release_worse_since_switch(&scope).cloned();
                 }
@@ -185,11 +189,8 @@ impl Evidence<'_> {
         gaining: Vec<GroupName>,
         losing: Vec<GroupName>,
     ) -> Vec<Finding> {
-        self.scan_windows(&Scope {
-            evaluated: gaining,
-            compared_with: Some(losing),
-            outliers: self.outliers(),
-        })
+        let scope = Scope::new(self.view, gaining, Some(losing), self.outliers());
+        self.scan_windows(&scope)
     }
 
     /// Reports the outliers that callers can still send traffic to.

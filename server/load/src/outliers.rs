@@ -40,6 +40,7 @@ struct Suspect {
     history: History,
     is_outlier: bool,
     idle_for: Duration,
+    has_left: bool,
 }
 
 // === impl Outliers ===
@@ -86,7 +87,8 @@ impl Outliers {
         }
 
         for (id, zone, rate) in rates {
-            let mut suspect = match earlier.remove(id) {
+            // An instance that returns under the same ID is a new process.
+            let mut suspect = match earlier.remove(id).filter(|suspect| !suspect.has_left) {
                 Some(suspect) => suspect,
                 None if rate.faults > 0 => Suspect::default(),
                 None => continue,
@@ -102,7 +104,10 @@ impl Outliers {
         }
 
         // The faults of an instance that has left are still in the windows that alarms look at.
-        self.suspects.append(&mut earlier);
+        for (id, mut suspect) in earlier {
+            suspect.has_left = true;
+            self.suspects.insert(id, suspect);
+        }
     }
 
     /// Advances time, and forgets the instances that have had no requests for [`RETENTION`].

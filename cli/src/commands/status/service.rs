@@ -324,7 +324,12 @@ fn render_failing_instances(status: &DescribeResponse) -> String {
     }
     table.fit(1, 8);
 
-    table.render()
+    let mut kinds = status.alarms.iter().map(|alarm| alarm.kind());
+    if !kinds.any(|kind| kind == AlarmKind::InstanceHighErrorRate) {
+        return table.render();
+    }
+    let note = "for an instance with an alarm, the count goes back to when it started failing";
+    table.render() + &wrapped("note:", DIM, note)
 }
 
 /// Lists the instances that aren't ready and why, starting with the longest wait.

@@ -7,6 +7,7 @@ use super::remainders::Remainders;
 use super::requests::{RequestWindow, client_fault_rate};
 use super::{Finding, Subject};
 use crate::load::Load;
+use crate::outliers::Outlier;
 use crate::rate::{
     ALPHA, FAILURES_MIN, Fault, Rate, estimate_if_much_slower, median_if_much_faster,
 };
@@ -125,9 +126,9 @@ impl RequestWindow<'_> {
     }
 
     /// Returns whether the service would have an acceptable error rate, or less than half its
-    /// current one, without its outliers.
-    pub(super) fn is_explained_by_outliers(&self) -> bool {
-        let remainders = self.remainders(Fault::Failure);
+    /// current one, without `outliers`.
+    pub(super) fn is_explained_by(&self, outliers: &[Outlier]) -> bool {
+        let remainders = Remainders::new(self.service, Fault::Failure, outliers);
         let remaining: Rate = self
             .routed_groups()
             .map(|(group, load)| remainders.rate(group, load))

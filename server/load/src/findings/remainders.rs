@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use trimtab_registry::name::GroupName;
-use trimtab_registry::view::ServiceView;
 
 use crate::load::Load;
-use crate::outliers::{Outlier, excusable};
+use crate::outliers::Outlier;
 use crate::rate::{Fault, Rate};
 use crate::service_load::ServiceLoad;
 
@@ -20,18 +19,11 @@ pub(super) struct Remainders<'a> {
 }
 
 impl<'a> Remainders<'a> {
-    pub(super) fn new(
-        view: &ServiceView,
-        load: &'a ServiceLoad,
-        fault: Fault,
-        outliers: &[Outlier],
-    ) -> Self {
+    pub(super) fn new(load: &'a ServiceLoad, fault: Fault, outliers: &[Outlier]) -> Self {
         let mut groups = BTreeMap::new();
         for (group, instances) in &load.instances {
             let outliers = outliers.iter().filter(|outlier| outlier.group == *group);
-            let count = outliers.clone().count();
-            let members = view.instances.iter().filter(|other| other.group() == group);
-            if count == 0 || count > excusable(members.count()) {
+            if outliers.clone().next().is_none() {
                 continue;
             }
 

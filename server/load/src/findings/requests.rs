@@ -10,7 +10,7 @@ use trimtab_registry::view::ServiceView;
 
 use super::remainders::Remainders;
 use crate::load::{Load, TargetGroup};
-use crate::outliers::Outlier;
+use crate::outliers::{Outlier, excusable};
 use crate::rate::{Fault, Rate};
 use crate::recent_history::BeforeSwitch;
 use crate::service_load::ServiceLoad;
@@ -22,8 +22,9 @@ pub(super) struct Scope {
     pub(super) evaluated: Vec<GroupName>,
     /// Releases to compare with, or `None` for every release that received traffic.
     pub(super) compared_with: Option<Vec<GroupName>>,
-    /// Faulty instances, whose faults don't count against their releases.
     pub(super) outliers: Vec<Outlier>,
+    /// The outliers whose faults don't count against their release, because it only has a few.
+    pub(super) excused: Vec<Outlier>,
 }
 
 /// One window of a service's traffic, with the context needed to check it.
@@ -43,6 +44,25 @@ pub(super) struct RequestWindow<'a> {
 }
 
 impl Scope {
+    pub(super) fn new(
+        view: &ServiceView,
+        evaluated: Vec<GroupName>,
+        compared_with: Option<Vec<GroupName>>,
+        outliers: Vec<Outlier>,
+    ) -> Self {
+        let is_excused = |Outlier { group, .. }: &&Outlier| {
+            let faulty = outliers.iter().filter(|other| other.group == *group);
+            let all = view.instances.iter().filter(|other| other.group() == group);
+            faulty.count() <= excusable(all.count())
+        };
+        Self {
+            evaluated,
+            compared_with,
+            excused: outliers.iter().filter(is_excused).cloned().collect(),
+            outliers,
+        }
+    }
+
     /// Selects the groups that currently receive traffic by weight, by rule or by name.
     ///
     /// A window may also contain traffic to other groups, but only from before a route change.
@@ -52,11 +72,8 @@ impl Scope {
             let has_direct_requests = by_name.is_some_and(|load| load.requests > 0);
             is_in_route(view, group) || (has_direct_requests && *state != GroupState::RolledBack)
         });
-        Self {
-            evaluated: in_use.map(|(group, _)| group.clone()).collect(),
-            compared_with: None,
-            outliers,
-        }
+        let evaluated = in_use.map(|(group, _)| group.clone()).collect();
+        Self::new(view, evaluated, None, outliers)
     }
 }
 
@@ -86,9 +103,9 @@ impl<'a> RequestWindow<'a> {
         })
     }
 
-    /// Returns the releases' fault rates without their outliers.
+    /// Returns the releases' fault rates without their excused outliers.
     pub(super) fn remainders(&self, fault: Fault) -> Remainders<'a> {
-        Remainders::new(self.view, self.service, fault, &self.scope.outliers)
+        Remainders::new(self.service, fault, &self.scope.excused)
     }
 
     pub(super) fn load_for(&self, group: &GroupName) -> Load {

@@ -8,11 +8,12 @@ use trimtab_load::findings::FindingKind;
 use trimtab_load::load::Load;
 use trimtab_load::outliers::{Outliers, instance_rate};
 use trimtab_load::rate::Fault;
+use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::requests::Status;
 use trimtab_registry::instance::Instance;
 use trimtab_registry::policy::{Balancing, RoutePolicy, SubsetSize};
 
-use crate::service::{HEALTHY, MINUTE, Release, Service};
+use crate::service::{HEALTHY, MINUTE, Release, Service, add};
 use crate::{HOUR, SEEDS, with_share};
 
 const INSTANCE_ALARM: FindingKind = FindingKind::InstanceHighErrorRate;
@@ -192,6 +193,47 @@ fn last_instance_is_cleared_as_soon_as_it_fails_alone() {
     ]);
     detectors.record([responses(400, 400, 500), ok(0), ok(0), ok(0)]);
     assert_eq!(detectors.named(), [""; 0]);
+}
+
+#[test]
+fn instance_that_returns_under_the_same_id_starts_afresh() {
+    let mut detectors = Detectors::new(RoutePolicy::default());
+    detectors.record([responses(20, 20, 500), ok(100), ok(100), ok(100)]);
+    assert_eq!(detectors.named(), ["v1-0"]);
+
+    let peers = &detectors.service.instances("v1")[1..];
+    for detector in &mut detectors.detectors {
+        detector.record(&detectors.policy, peers, |_| Fault::Failure.rate(&ok(100)));
+    }
+    detectors.record([ok(0), ok(100), ok(100), ok(100)]);
+    assert_eq!(detectors.named(), [""; 0]);
+}
+
+#[test]
+fn several_dead_instances_can_each_be_drained() {
+    let mut service = with_share(200.0, 0, HEALTHY, 0);
+    let mut load = ServiceLoad::default();
+    for (id, faults) in [("v1-0", 50), ("v1-1", 50), ("v1-2", 0), ("v1-3", 0)] {
+        let requests = if faults > 0 { 50 } else { 200 };
+        add(
+            &mut load,
+            &"v1".parse().unwrap(),
+            id,
+            responses(requests, faults, 500),
+        );
+    }
+    service.record(&load);
+    service.record(&load);
+
+    let findings = service.findings();
+    let instances = findings
+        .iter()
+        .filter(|finding| finding.subject.kind() == INSTANCE_ALARM);
+    assert_eq!(
+        Vec::from_iter(instances.map(|finding| finding.is_secondary)),
+        [false; 2]
+    );
+    assert_eq!(findings.len(), 3, "{findings:?}");
 }
 
 #[test]

@@ -198,14 +198,16 @@ impl Service {
             .count()
     }
 
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        self.find(|evidence| evidence.findings())
+    }
+
     /// Returns whether the service-wide error rate finding suggests rolling back v2.
     pub(crate) fn suspects_v2(&self) -> bool {
-        self.find(|evidence| evidence.findings())
-            .iter()
-            .any(|finding| {
-                finding.subject.kind() == FindingKind::ServiceHighErrorRate
-                    && finding.suspect == Some(group("v2"))
-            })
+        self.findings().iter().any(|finding| {
+            finding.subject.kind() == FindingKind::ServiceHighErrorRate
+                && finding.suspect == Some(group("v2"))
+        })
     }
 
     /// Returns the release findings that the guard would see when switching to v2.
@@ -242,7 +244,7 @@ impl Service {
     }
 
     fn update_alarms(&mut self) {
-        let findings = self.find(|evidence| evidence.findings());
+        let findings = self.findings();
         let before = std::mem::take(&mut self.firing);
 
         for finding in findings {
@@ -290,16 +292,20 @@ impl Service {
                 add(&mut period, &group(name), &format!("{name}-{number}"), load);
             }
         }
+        self.record(&period);
+    }
 
+    /// Advances time by one period, in which the service received the traffic in `period`.
+    pub(crate) fn record(&mut self, period: &ServiceLoad) {
         let start = Timestamp::from_secs(self.now);
         self.now += PERIOD;
         let now = Timestamp::from_secs(self.now);
         let service = self.registry.service(&self.name).unwrap();
-        self.recent_history.record(service, start..now, &period);
+        self.recent_history.record(service, start..now, period);
         self.recent_history.expire(now);
         self.recent_history.track_switches(&self.registry, now);
 
-        self.recent.push_front(period);
+        self.recent.push_front(period.clone());
         self.recent
             .truncate((LOAD_WINDOW.as_secs() / PERIOD) as usize);
     }
@@ -388,7 +394,7 @@ fn group(name: &str) -> GroupName {
     name.parse().unwrap()
 }
 
-fn add(service: &mut ServiceLoad, group: &GroupName, instance: &str, load: Load) {
+pub(crate) fn add(service: &mut ServiceLoad, group: &GroupName, instance: &str, load: Load) {
     if load.requests == 0 {
         return;
     }

@@ -227,7 +227,10 @@ impl Situation<'_> {
 
         if let Some(waits_for) = &self.checkpoint.progress().waits_for {
             if let Some(drain) = &waits_for.drain {
-                suggestions.offer("To continue without the faulty instance", drain.clone());
+                suggestions.offer(
+                    "Start a replacement for the faulty instance, then drain it",
+                    drain.clone(),
+                );
             }
             // Don't suggest a revocation. If anyone is lying, it may well be the other callers.
             if waits_for.cause() == RolloutCause::WorseForCaller {

@@ -250,8 +250,9 @@ fn record_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Targ
 fn instance_load(target: &Target, status: Status, requests: u64) -> Load {
     let mut load = response_load(status, requests);
 
-    // To Envoy, any response is a success unless it's a server error.
-    let is_server_error = status.outcome() == Outcome::Failure && !status.is_overload();
+    // To Envoy, any response is a success unless it's a server error, as UNIMPLEMENTED (12) is.
+    let is_server_error = status == Status::grpc(12)
+        || (status.outcome() == Outcome::Failure && !status.is_overload());
     if !is_server_error && !target.exports_all_instance_requests() {
         load.requests = 0;
     }
