@@ -122,10 +122,11 @@ impl MessageFormatter<'_> {
                 )
             }
             Errors::Elevated { fault, counts } => format!(
-                "{full_name} has {} of {} ({} requests), against {} for {control}",
+                "{full_name} has {} of {} ({} requests), against {} ({}) for {control}",
                 fault.rate_phrase(),
                 percent(counts.canary.mean().unwrap_or(0.0)),
                 format_tally(counts.canary),
+                percent(counts.control.mean().unwrap_or(0.0)),
                 format_tally(counts.control)
             ),
             Errors::AboveBakeLimit { rates, limit } => format!(
