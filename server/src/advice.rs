@@ -3,7 +3,7 @@
 use trimtab_proto::v1::{Action, ActionKind};
 use trimtab_registry::notice::{NextStep, Notice, Verb};
 
-/// Returns the action for `verb`, where `target` is a group, instance or namespace.
+/// Returns the action for `verb`, where `target` is a group, instance, namespace or revision.
 ///
 /// An empty name is replaced by a placeholder such as `GROUP`. The console can't run an action that
 /// has a placeholder, so it's returned as a plain command line.
@@ -12,6 +12,7 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
     let group = or_placeholder(target, "GROUP");
     let instance = or_placeholder(target, "ID");
     let namespace = or_placeholder(target, "SOURCE/NAMESPACE");
+    let revision = or_placeholder(target, "REVISION");
 
     let structured = |kind, subject| {
         let action = Action::new(kind, name, subject);
@@ -33,7 +34,7 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
         Verb::Switch => structured(ActionKind::Switch, group),
         Verb::Redeploy => command(&format!("switch {name} {group} --redeploy")),
         Verb::Rollback => structured(ActionKind::Rollback, group),
-        Verb::RestoreRoute => command(&format!("rollback {name} --to REVISION")),
+        Verb::RestoreRoute => command(&format!("rollback {name} --to {revision}")),
         Verb::Teardown => structured(ActionKind::Teardown, group),
         Verb::ForgetUnused => command("forget --unused-for 30d"),
         Verb::Drain => structured(ActionKind::Drain, instance),

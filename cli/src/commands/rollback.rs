@@ -12,7 +12,8 @@ use crate::replaced;
 
 pub(crate) const EXAMPLES: &str = "\
 GROUP defaults to the latest deploy. The earlier weights are restored and its rollout is aborted.
-The release can't be deployed again without --redeploy, and the command is safe to repeat.
+The release can't be deployed again without --redeploy, and the command is safe to repeat. After a
+switch or shift back to a standby release, or a rollback with --to, GROUP is required.
 
 If the earlier releases are down, the rollback requires --force. To go back further than one deploy,
 use `trimtab switch`. For details, see docs/reference/deploys.md.

@@ -122,6 +122,26 @@ fn alternating_names_can_always_be_rolled_back() {
 }
 
 #[test]
+fn new_build_on_the_idle_color_is_undone_by_following_the_hint() {
+    let releases = Releases::new(&["catalog"]);
+    let revision = &releases.json("switch catalog v2")["revision"];
+    releases.expect(0, "switch catalog v1");
+
+    let restore = format!("rollback catalog --to {revision}");
+    let choices = [
+        "If v2 is at fault",
+        "trimtab rollback catalog v2",
+        "If v1 is at fault",
+        &restore,
+    ];
+    assert_contains_in_order(&releases.expect(1, "rollback catalog").stderr, &choices);
+    assert_contains_in_order(&releases.expect(0, "status catalog").stdout, &choices);
+
+    releases.expect(0, &restore);
+    assert_eq!(releases.weights("catalog"), only("v2"));
+}
+
+#[test]
 fn status_shows_an_unattended_canary_and_its_rollback_target() {
     let releases = Releases::new(&["catalog"]);
     releases.expect(0, "canary catalog v2 --share 25%");

@@ -103,8 +103,9 @@ function deployNotice({ deploy }) {
   // A deploy with a rollout has no status of its own, because the rollout's card shows that.
   if (!deploy?.status) return null;
   const { status } = deploy;
-  // Each group's row already has a rollback button.
-  const actions = status.actions.filter(({ action }) => action?.kind !== 'rollback');
+  // The release's row already has a rollback button, but after a return that's one of two choices.
+  const hasChoice = status.actions.some(({ action }) => action?.command.includes(' --to '));
+  const actions = status.actions.filter(({ action }) => hasChoice || action?.kind !== 'rollback');
   return notice(tone(status), summary(deploy.group, status), adviceList({ ...status, actions }));
 }
 

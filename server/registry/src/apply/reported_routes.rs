@@ -189,6 +189,7 @@ pub(super) fn recover_deploy(
             started_at: Timestamp::UNIX_EPOCH,
             is_replaceable: false,
             analysis: Analysis::NotStarted,
+            returned_from: None,
         });
     }
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use crate::apply::shift::{RoutePlan, unknown_group};
 use crate::guards::capacity::{CapacityGuard, MinReady};
 use crate::model::command::{Change, Undo};
+use crate::model::deploy::Analysis;
 use crate::model::destination::Level;
 use crate::model::group::{GroupState, Standing, Tally};
 use crate::model::history::ChangeKind;
@@ -66,6 +67,37 @@ impl Registry {
     }
 }
 
+impl Service {
+    /// Returns the step that undoes the latest return, in case it was really a new build under an
+    /// old name.
+    ///
+    /// There is none if the earlier route can't be restored, or includes a rolled-back release, or
+    /// if a bake or rollout has since taken charge of the weights.
+    pub fn undo_return(&self) -> Option<(NextStep, Revision)> {
+        let deploy = self
+            .deploy()
+            .filter(|deploy| deploy.analysis != Analysis::Live)?;
+        let (current, revision) = (self.route()?, deploy.returned_from?);
+        let planned = plan(self, current, &Undo::Since(revision), RollbackMode::Guarded);
+        let earlier = planned.ok()?.new?.route;
+
+        let is_rolled_back = |name| self.group_state(name) == Some(GroupState::RolledBack);
+        if earlier.weights.iter().any(|(name, _)| is_rolled_back(name)) {
+            return None;
+        }
+
+        let mut returned = weighted_groups(current);
+        returned.retain(|name| earlier.weights.get(name) == 0 && *name != deploy.release);
+        if returned.is_empty() {
+            return None;
+        }
+
+        let purpose = format!("If {} is at fault", format_groups(returned.iter()));
+        let step = NextStep::new(purpose, Verb::RestoreRoute).service(self.name());
+        Some((step.target(revision), revision))
+    }
+}
+
 /// Plans one service's rollback.
 pub(crate) fn plan(
     service: &Service,
@@ -76,6 +108,9 @@ pub(crate) fn plan(
     let mut planned = match (undo, service.deploy()) {
         (Undo::Since(revision), _) => full_route::at_revision(service, *revision)?,
         (Undo::Group(Some(group)), _) => without_group(service, current, group)?,
+        (Undo::Group(None), Some(deploy)) if deploy.returned_from.is_some() => {
+            return Err(needs_name(service, current, &deploy.release));
+        }
         (Undo::Group(None), Some(deploy)) => without_group(service, current, &deploy.release)?,
         (Undo::Group(None), None) => {
             return Err(blocked(
@@ -276,6 +311,29 @@ fn failover_warning(service: &Service, route: &Route) -> Notice {
     );
     let status = NextStep::new("To check progress", Verb::Status).service(service.name());
     Notice::new(text, status)
+}
+
+/// Builds the rejection for a rollback that names no release after a return.
+///
+/// An emergency switch looks just like a new build on the idle color, so either could be at fault.
+fn needs_name(service: &Service, current: &Route, deployed: &GroupName) -> Rejection {
+    let step = |purpose: String, verb| NextStep::new(purpose, verb).service(service.name());
+
+    let mut choices = Vec::new();
+    let undo = Undo::Group(Some(deployed.clone()));
+    if plan(service, current, &undo, RollbackMode::Guarded).is_ok_and(|plan| plan.new.is_some()) {
+        choices.push(step(format!("If {deployed} is at fault"), Verb::Rollback).target(deployed));
+    }
+    choices.extend(service.undo_return().map(|(step, _)| step));
+    if choices.is_empty() {
+        choices.push(step("To see what happened".into(), Verb::History));
+    }
+
+    let cause = RollbackBlocked::Returned {
+        service: service.name().clone(),
+        deployed: deployed.clone(),
+    };
+    Rejection::RollbackBlocked { cause, choices }
 }
 
 /// Builds the rejection for a blocked rollback, with the safe alternatives.

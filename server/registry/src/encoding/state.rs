@@ -225,6 +225,7 @@ message!(Deploy {
     6 started_at: u64 = [uint64],
     7 is_replaceable: bool = [bool],
     8 analysis: u32 = [uint32],
+    9 returned_from: Option<u64> = [uint64, optional],
 });
 
 enumeration!(Analysis {

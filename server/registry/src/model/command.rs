@@ -329,7 +329,7 @@ pub struct RollbackTarget {
 /// What a rollback undoes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Undo {
-    /// Roll back this group or, if `None`, the latest deploy.
+    /// Roll back this group or, if `None`, the latest deploy. A return makes the group required.
     ///
     /// The group loses its weight and rules, and is marked as rolled back. The policy and all other
     /// rules are unaffected.

@@ -30,6 +30,8 @@ pub struct Deploy {
     pub(crate) is_replaceable: bool,
     /// Stored here because finished bakes and rollouts are eventually dropped.
     pub analysis: Analysis,
+    /// The route revision that the latest return replaced, if there has been one since the deploy.
+    pub(crate) returned_from: Option<Revision>,
 }
 
 /// What canary analysis has concluded about a deploy.

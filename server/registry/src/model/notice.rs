@@ -22,7 +22,8 @@ pub struct NextStep {
     pub verb: Verb,
     /// The service to act on. Empty if not applicable or left to the operator.
     pub service: String,
-    /// The group, instance or namespace to act on. Empty if not applicable or left to the operator.
+    /// The group, instance, namespace or revision to act on. Empty if not applicable or left to the
+    /// operator.
     pub target: String,
 }
 
@@ -47,7 +48,7 @@ pub enum Verb {
     Redeploy,
     /// Roll back the target group.
     Rollback,
-    /// Restore the route from an earlier revision.
+    /// Restore the route from the target revision.
     RestoreRoute,
     /// Tear down the target group.
     Teardown,
@@ -115,7 +116,7 @@ impl NextStep {
         self
     }
 
-    /// Sets the group, instance or namespace.
+    /// Sets the group, instance, namespace or revision.
     #[must_use]
     pub fn target(mut self, target: impl Display) -> Self {
         self.target = target.to_string();

@@ -470,6 +470,17 @@ pub enum RollbackBlocked {
         /// The deployed release.
         deployed: GroupName,
     },
+    /// The request names no release, and there has been a return since the deploy.
+    #[error(
+        "cannot tell which {service} release to roll back: traffic has returned to an earlier \
+         release or route since {deployed} was deployed"
+    )]
+    Returned {
+        /// The service name.
+        service: ServiceName,
+        /// The deployed release.
+        deployed: GroupName,
+    },
     /// Every release that the deploy replaced has been torn down or rolled back.
     #[error("cannot roll back {service} {group}: the releases that it replaced are gone")]
     GroupsGone {

@@ -67,7 +67,7 @@ fn undone_rollback_can_be_repeated() {
     world.rollback().unwrap();
     world.routed(&rollback("s", Undo::Since(switched))).unwrap();
     assert_eq!(world.groups("s"), "v1:STANDBY v2:ACTIVE");
-    world.rollback().unwrap();
+    roll_back(&mut world, "v2");
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
 }
 

@@ -191,6 +191,18 @@ fn return_warns_that_a_rollback_will_not_undo_it() {
 }
 
 #[test]
+fn bake_after_a_return_does_not_supply_the_name_to_roll_back() {
+    let mut world = releases();
+    world.shift(switch("b")).unwrap();
+    world.shift(weights(&[("a", 1_000), ("b", 9_000)])).unwrap();
+    world.apply(&bake("b")).unwrap();
+
+    let steps = world.rollback().unwrap_err().next_steps();
+    let choices = Vec::from_iter(steps.iter().map(describe_step));
+    assert_eq!(choices, ["If b is at fault: Rollback s b"]);
+}
+
+#[test]
 fn naming_the_previous_release_is_an_error_even_after_its_teardown() {
     let mut world = World::with(&[("a", 1), ("b", 1)]);
     world.shift(switch("b")).unwrap();
@@ -320,7 +332,8 @@ fn rolling_back_the_only_fallback_needs_force() {
     world.shift(switch("a")).unwrap();
     stop(&mut world, &["a-0"]);
 
-    assert_eq!(world.rollback().unwrap_err().overrides(), ["force"]);
+    let rejection = world.rejected(&rollback("s", Undo::Group(Some(group("b")))));
+    assert_eq!(rejection.overrides(), ["force"]);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use trimtab_registry::history::ChangeKind;
 use trimtab_registry::limits::HISTORY_MAX;
 use trimtab_registry::outcome::Effect;
 use trimtab_registry::policy::RoutePolicy;
-use trimtab_registry::rejection::{GoneReason, Rejection, RollbackBlocked};
+use trimtab_registry::rejection::{GoneReason, Rejection, RejectionKind, RollbackBlocked};
 use trimtab_registry::revision::Revision;
 
 use crate::world::*;
@@ -106,9 +106,62 @@ fn return_to_a_standby_release_is_not_undone() {
         world.shift(target).unwrap();
 
         world.rejected(&rollback_all(&["s"], undo_group("v1"), forced()));
-        world.rollback().unwrap();
+        world.routed(&rollback("s", undo_group("v2"))).unwrap();
         assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
     }
+}
+
+#[test]
+fn rollback_after_a_return_needs_a_name_and_offers_both_choices() {
+    let partial = weights(&[("blue", 1_000), ("green", 9_000)]);
+    for target in [switch("blue"), partial] {
+        let mut world = World::with(&[("blue", 2), ("green", 2)]);
+        let deployed = world.shift(switch("green")).unwrap().revision;
+        world.shift(target).unwrap();
+
+        let rejection = world.rejected(&rollback_all(&["s"], Undo::Group(None), forced()));
+        assert_eq!(rejection.kind(), RejectionKind::Rejected);
+        assert_eq!(
+            rollback_blocked(rejection).1,
+            [
+                "If green is at fault: Rollback s green".to_owned(),
+                format!("If blue is at fault: RestoreRoute s {deployed}"),
+            ]
+        );
+
+        world.routed(&rollback("s", Undo::Since(deployed))).unwrap();
+        assert_eq!(world.weights("s"), "green=10000");
+
+        // A colleague who is a moment too late must not send the traffic to blue again.
+        let (_, choices) = rollback_blocked(world.rollback().unwrap_err());
+        assert_eq!(choices, ["If green is at fault: Rollback s green"]);
+    }
+}
+
+#[test]
+fn return_is_not_offered_for_undoing_once_the_release_that_it_left_is_rolled_back() {
+    let mut world = World::with(&[("v1", 1), ("v2", 1)]);
+    world.shift(switch("v2")).unwrap();
+    world.shift(switch("v1")).unwrap();
+    world.routed(&rollback("s", undo_group("v2"))).unwrap();
+
+    let (_, choices) = rollback_blocked(world.rollback().unwrap_err());
+    assert_eq!(choices, ["To see what happened: History s "]);
+}
+
+#[test]
+fn rollback_needs_no_name_after_the_next_deploy_or_after_restoring_a_share() {
+    let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
+    world.shift(switch("v2")).unwrap();
+    world.shift(switch("v1")).unwrap();
+    let first_step = world.shift(canary("v3", 100)).unwrap().revision;
+    world.shift(canary("v3", 5_000)).unwrap();
+    world
+        .routed(&rollback("s", Undo::Since(first_step)))
+        .unwrap();
+
+    world.rollback().unwrap();
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:WITHDRAWN v3:ROLLED_BACK");
 }
 
 #[test]

@@ -120,7 +120,11 @@ impl Situation<'_> {
     ) {
         let is_live = self.rollout.is_some_and(Rollout::is_live);
         let Release { service, group, .. } = release;
-        if release.old.is_empty() || release.weight() == 0 && !is_live {
+        let undo_return = service
+            .undo_return()
+            .filter(|_| service.is_deployed(group) && !is_live);
+        let has_nothing_to_undo = release.old.is_empty() || release.weight() == 0 && !is_live;
+        if has_nothing_to_undo && undo_return.is_none() {
             return;
         }
 
@@ -139,6 +143,9 @@ impl Situation<'_> {
                     _ => old,
                 };
                 let advice = match condition {
+                    _ if undo_return.is_some() => {
+                        format!("If {} is at fault", self.qualified(release, group))
+                    }
                     DeployCondition::EveryReleaseFailing | DeployCondition::ServiceDegraded => {
                         format!(
                             "If {} is the cause, roll back to {old}",
@@ -183,6 +190,11 @@ impl Situation<'_> {
                 );
             }
             RollbackAdvice::Unavailable => {}
+        }
+
+        if let Some((step, revision)) = undo_return {
+            let restore = format!("trimtab rollback {} --to {revision}", service.name());
+            suggestions.push(step.purpose, Some(Action::command(restore)));
         }
     }
 

@@ -90,8 +90,9 @@ fn run_history(events: &[Event]) {
     // Whatever state that history left behind, the team can still ship. At worst, it has to roll
     // back a release whose bake was interrupted.
     team.finish_bake();
-    if team.service().deploy().is_some_and(Deploy::awaits_verdict) {
-        team.apply(&rollback(None));
+    let deploy_record = team.service().deploy().cloned();
+    if let Some(unproven) = deploy_record.filter(Deploy::awaits_verdict) {
+        team.apply(&rollback(Some(unproven.release.as_str())));
     }
 
     assert_eq!(

@@ -9,9 +9,10 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use trimtab_proto::v1::{DeployCondition, DeployStatus};
 use trimtab_registry::command::{
-    AdjustInstance, Adjustment, Change, Command, NewCanary, StartRollout, Teardown, TeardownTarget,
-    UpdateRollout,
+    AdjustInstance, Adjustment, Change, Command, NewCanary, Rollback, RollbackTarget, StartRollout,
+    Teardown, TeardownTarget, Undo, UpdateRollout,
 };
+use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, IfNoData, Plan};
 
 use crate::registry::{Log, bake_for, canary, rollback};
@@ -56,6 +57,14 @@ fn parse(log: &Log, line: &str) -> Option<Command> {
     Some(match words[..] {
         ["history", ..] | ["rollout", "wait", ..] => return None,
         ["rollback", "s", group] => rollback(Some(group)),
+        ["rollback", service, "--to", revision] => Command::Rollback(Rollback {
+            targets: vec![RollbackTarget {
+                service: service.parse().unwrap(),
+                undo: Undo::Since(Revision(revision.parse().unwrap())),
+                expected: None,
+            }],
+            change,
+        }),
         ["rollout", "abort", service, group] => update(Action::Abort, service, group),
         ["rollout", "pause", service, group] => update(Action::Pause, service, group),
         ["rollout", "resume", service, group] => update(Action::Resume, service, group),

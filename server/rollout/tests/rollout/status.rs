@@ -9,7 +9,8 @@ use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 use trimtab_registry::rollout::{Action, IgnoreRule, Plan};
 use trimtab_rollout::status::{self, RollbackAdvice};
 
-use crate::registry::{bake_for, canary};
+use crate::offers;
+use crate::registry::{bake_for, canary, rollback, switch_to};
 use crate::step_back::shipped;
 use crate::world::{HEALTHY, Release, World, failing};
 
@@ -159,6 +160,36 @@ fn held_bake_warns_about_a_small_old_release_like_the_alarm() {
         advice(&world.status())[..2],
         [&warning, "To roll back anyway: `trimtab rollback s v2`"]
     );
+}
+
+#[test]
+fn both_choices_are_offered_after_a_return() {
+    let mut world = World::with_history(4, HEALTHY);
+    world.log.shift("s", switch_to("v2"));
+    let deployed = world.log.registry.applied().revision();
+    world.log.start(bake_for(600));
+    world.log.shift("s", switch_to("v1"));
+
+    let status = world.status();
+    offers::check(&world.log, &status);
+    assert_eq!(
+        advice(&status)[..2],
+        [
+            "If v2 is at fault: `trimtab rollback s v2`".to_owned(),
+            format!("If v1 is at fault: `trimtab rollback s --to {deployed}`"),
+        ]
+    );
+}
+
+#[test]
+fn automatic_step_back_is_not_a_return() {
+    let mut world = shipped();
+    world.shared_failures = |_| 0.1;
+    world.run_to("progressing at 9000");
+    // While the rollout is live, it would name the release.
+    world.log.shift("s", switch_to("v1"));
+
+    world.log.apply(&rollback(None));
 }
 
 #[test]

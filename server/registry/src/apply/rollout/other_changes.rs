@@ -27,9 +27,14 @@ impl Registry {
         let canary = rollout.canary(&request.service)?;
 
         let is_targeted = match &request.undo {
-            Undo::Group(None) => {
-                rollout.is_live() || self.was_just_rolled_back(rollout, &request.service)
+            // A bake that started after a return doesn't settle which release is at fault.
+            Undo::Group(None) if rollout.is_live() => {
+                let deploy = self.service(&request.service)?.deploy();
+                !deploy.is_some_and(|deploy| {
+                    deploy.release == canary.group && deploy.returned_from.is_some()
+                })
             }
+            Undo::Group(None) => self.was_just_rolled_back(rollout, &request.service),
             Undo::Group(Some(group)) => rollout.is_live() && *group == canary.group,
             Undo::Since(_) => false,
         };

@@ -85,6 +85,7 @@ impl Service {
             started_at: time,
             is_replaceable: route.weights.get(release) == 0,
             analysis: Analysis::NotStarted,
+            returned_from: None,
         });
     }
 
@@ -141,6 +142,9 @@ impl Service {
             if is_advancing && !deploy.awaits_verdict() {
                 deploy.analysis = Analysis::NotStarted;
             }
+            if deployed.is_empty() && is_return(before, new) {
+                deploy.returned_from = Some(self.route_revision);
+            }
             if deployed.is_empty() && rebalances_others(deploy, before, after) {
                 deploy.previous = after.without(&deploy.release);
                 deploy.bucket_order.clone_from(&new.route.bucket_order);
@@ -155,6 +159,15 @@ impl Service {
             }
         }
     }
+}
+
+/// Returns whether an operator chose to give weight to a release that has none.
+fn is_return(before: &Weights, new: &NewRoute) -> bool {
+    // A step back or a plain rollback only follows the record, so it leaves no doubt about it.
+    let is_chosen =
+        matches!(new.kind, ChangeKind::Shift | ChangeKind::Switch) || new.restored.is_some();
+    let mut groups = new.route.weights.iter();
+    is_chosen && groups.any(|(name, _)| before.get(name) == 0)
 }
 
 /// Returns whether a weight change does more than scale the other releases around the deployed one.

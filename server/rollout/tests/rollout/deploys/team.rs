@@ -38,6 +38,8 @@ pub(super) struct Team {
     builds: BTreeMap<&'static str, Build>,
     /// The release that was deployed last, and the running releases that a rollback should reach.
     latest: Option<(&'static str, Names)>,
+    /// Whether an operator has returned to an earlier release since that deploy.
+    has_returned: bool,
     /// Names that haven't received traffic since they were first installed or last torn down.
     undeployed: Names,
     /// Releases that were rolled back or abandoned, and haven't been redeployed.
@@ -57,6 +59,7 @@ impl Team {
             log,
             builds: BTreeMap::from([(first, Build::Good)]),
             latest: None,
+            has_returned: false,
             known_bad: BTreeSet::new(),
             advice: Vec::new(),
             undeployed: BTreeSet::new(),
@@ -193,7 +196,9 @@ impl Team {
         let mut deployed = &serving - before;
         deployed.retain(|name| is_canary || !self.is_trusted(name));
 
+        self.has_returned |= matches!(command, Command::Shift(_)) && !serving.is_subset(before);
         if let Some(name) = deployed.first() {
+            self.has_returned = false;
             self.latest = (deployed.len() == 1).then(|| (*name, before.clone()));
         } else if let Some((name, targets)) = &mut self.latest {
             if !serving.contains(name) {
@@ -359,9 +364,9 @@ impl Team {
         let mut targets = targets.clone();
         targets.retain(|target| self.is_trusted(target));
         if !targets.is_empty() {
-            for command in [rollback(Some(name)), rollback(None)] {
-                assert_eq!(self.would_exceed(&command, |_| 0).as_ref(), Some(&targets));
-            }
+            let reached = |name| self.would_exceed(&rollback(name), |_| 0);
+            assert_eq!(reached(Some(name)).as_ref(), Some(&targets));
+            assert_eq!(reached(None), (!self.has_returned).then_some(targets));
         }
     }
 
