@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::v1::{DescribeResponse, GroupStatus, GroupWeight, Route};
+use crate::v1::{DescribeResponse, GroupStatus, GroupWeight, Route, ServiceTotals};
+
+/// With fewer requests than this, one failure would move the error rate by over 5 points.
+const RATE_REQUESTS_MIN: u64 = 20;
 
 impl Route {
     /// Returns a group's weight in basis points, or 0 if it isn't in the route.
@@ -32,5 +35,12 @@ impl DescribeResponse {
     /// Returns the group with this name.
     pub fn group(&self, name: &str) -> Option<&GroupStatus> {
         self.groups.iter().find(|group| group.name == name)
+    }
+}
+
+impl ServiceTotals {
+    /// Returns the fraction of requests that failed, or `None` if there were too few to tell.
+    pub fn error_rate(&self) -> Option<f64> {
+        (self.requests >= RATE_REQUESTS_MIN).then(|| self.errors as f64 / self.requests as f64)
     }
 }

@@ -25,6 +25,7 @@ mod changes;
 mod error_rate_guard;
 mod inspect_metrics;
 mod inspect_queries;
+mod overload_guard;
 pub(crate) mod principal;
 mod prometheus;
 mod query_file;

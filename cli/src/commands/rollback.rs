@@ -15,8 +15,9 @@ GROUP defaults to the latest deploy. The earlier weights are restored and its ro
 The release can't be deployed again without --redeploy, and the command is safe to repeat. After a
 switch or shift back to a standby release, or a rollback with --to, GROUP is required.
 
-If the earlier releases are down, the rollback requires --force. To go back further than one deploy,
-use `trimtab switch`. For details, see docs/reference/deploys.md.
+The rollback is rejected if the earlier releases are down, or so small that more requests would fail
+than are failing now. To go back further than one deploy, use `trimtab switch`. For details, see
+docs/reference/deploys.md.
 
 Examples:
   trimtab rollback catalog --reason 'errors in v42'

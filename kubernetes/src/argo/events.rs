@@ -148,8 +148,7 @@ pub(super) fn stable_not_ready(argo: &Releases, ready: usize, needed: usize) -> 
     let new = &argo.new.group;
 
     let waiting_message = format!(
-        "Waiting to switch traffic to stable release {stable}: {ready} of {needed} required Pods \
-         are ready"
+        "Waiting to switch traffic to stable release {stable}: {ready} of {needed} Pods are ready"
     );
     match argo.pause {
         Some(_) => Event::warning(

@@ -1,5 +1,6 @@
 //! Decides a Rollout's next action, without performing I/O.
 
+use trimtab_admin::percent::TOTAL_BASIS_POINTS;
 use trimtab_proto::v1::{DeployAnalysis, GroupState, RolloutCause, RolloutState, Severity};
 
 use crate::apiserver::events::Event;
@@ -8,6 +9,9 @@ use crate::argo::events;
 use crate::argo::object::TEARDOWN_AFTER;
 use crate::argo::releases::{Releases, not_managed};
 use crate::argo::service_state::{ServiceState, is_live};
+
+/// The fraction of the traffic that a release can lack the capacity for, whatever the error rate.
+const EXCESS_MAX: f64 = 0.25;
 
 #[derive(Debug)]
 pub(super) struct Decision {
@@ -182,8 +186,8 @@ fn decide_start(argo: &Releases, service: &ServiceState) -> Next {
     }
 }
 
-/// Switches to the stable release once it has enough ready Pods: `spec.replicas` or as many as the
-/// largest active group, whichever is lower.
+/// Switches to the stable release once it can take the traffic. For that, it needs `spec.replicas`
+/// ready Pods or as many as the largest active group, whichever is lower.
 fn decide_switch(argo: &Releases, service: &ServiceState) -> Next {
     let ready = match service.group(&argo.stable.group) {
         // The registry reports a torn-down group's instances as draining until the switch, so use
@@ -204,10 +208,21 @@ fn decide_switch(argo: &Releases, service: &ServiceState) -> Next {
         .min(largest_active_size.unwrap_or_default())
         .max(1);
 
-    if ready < needed {
+    let share = f64::from(service.weight(&argo.stable.group)) / f64::from(TOTAL_BASIS_POINTS);
+    let error_rate = service.status.totals.and_then(|totals| totals.error_rate());
+    if ready == 0 || !can_take_all_traffic(ready as f64 / needed as f64, share, error_rate) {
         return Err(events::stable_not_ready(argo, ready, needed));
     }
     Ok(Some(Action::SwitchToStable))
+}
+
+/// Applies the registry's rule for a small rollback target to a release that has `capacity` for a
+/// fraction of the traffic, and already serves `share` of it.
+///
+/// Unlike an operator's rollback, a switch waits if the error rate is unknown.
+fn can_take_all_traffic(capacity: f64, share: f64, error_rate: Option<f64>) -> bool {
+    let excess = 1.0 - capacity.max(share);
+    excess <= EXCESS_MAX || error_rate.is_some_and(|rate| excess <= rate)
 }
 
 /// Decides the next action once the new release receives all traffic.

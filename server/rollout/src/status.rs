@@ -7,6 +7,7 @@ mod acceptance;
 mod actions;
 mod condition;
 pub(crate) mod next_move;
+mod overload;
 mod progress;
 mod reasons;
 mod restart;
@@ -25,6 +26,7 @@ use trimtab_registry::state::Registry;
 pub use self::actions::blocks_teardown;
 pub use self::condition::is_tolerated;
 pub use self::next_move::time_until_teardown;
+pub use self::overload::{ErrorRates, Overload};
 pub use self::reasons::explain;
 pub use self::rollback::{RollbackAdvice, control_problem, rollback_advice};
 use crate::messages::truncated_list;
@@ -38,6 +40,7 @@ struct Situation<'a> {
     rollout: Option<&'a Rollout>,
     checkpoint: &'a RolloutCheckpoint,
     alarms: &'a [Alarm],
+    error_rates: &'a ErrorRates,
 }
 
 /// A new release, and the ones that it replaces.
@@ -58,6 +61,7 @@ pub fn for_rollout(
     rollout: &Rollout,
     checkpoint: &RolloutCheckpoint,
     alarms: &[Alarm],
+    error_rates: &ErrorRates,
 ) -> DeployStatus {
     let releases = rollout.canaries.iter().filter_map(|canary| {
         let service = registry.service(&canary.service)?;
@@ -76,6 +80,7 @@ pub fn for_rollout(
         rollout: Some(rollout),
         checkpoint,
         alarms,
+        error_rates,
     };
     situation.status()
 }
@@ -85,6 +90,7 @@ pub fn for_deploy(
     registry: &Registry,
     service: &Service,
     alarms: &[Alarm],
+    error_rates: &ErrorRates,
 ) -> Option<DeployStatus> {
     let previous = service.rollback_weights();
     let old = previous.iter().flat_map(|weights| weights.iter());
@@ -101,6 +107,7 @@ pub fn for_deploy(
         rollout: None,
         checkpoint: &RolloutCheckpoint::default(),
         alarms,
+        error_rates,
     };
     Some(situation.status())
 }

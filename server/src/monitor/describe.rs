@@ -136,7 +136,6 @@ fn describe_routed(
     callers: &CallerFacts<'_>,
 ) -> DescribeResponse {
     let loads = load.display_load();
-    let is_scraped = load.is_scraped();
     let load_of = |group: &GroupName| {
         let load = loads.get(&Some(group.clone()));
         load.copied().unwrap_or_default()
@@ -145,15 +144,8 @@ fn describe_routed(
 
     let groups = group_statuses(view, load, details, load_of);
     let alarms = alarms::service::alarms(view, &groups, load, details, callers);
-    let overall: Rate = loads.values().map(Rate::from_requests).sum();
     DescribeResponse {
-        totals: Some(ServiceTotals {
-            requests: overall.requests,
-            errors: overall.faults,
-            latency_mean: mean_latency(&loads.values().sum(), is_scraped),
-            is_scraped,
-            ..ServiceTotals::default()
-        }),
+        totals: Some(request_totals(load)),
         service: view.service.to_string(),
         revision: view.revision.0,
         route_revision: view.route_revision.0,
@@ -170,6 +162,20 @@ fn describe_routed(
         alarms,
         mass_expiries: details.mass_expiries.clone(),
         ..DescribeResponse::default()
+    }
+}
+
+/// Returns a service's totals, apart from the instance counts.
+pub(super) fn request_totals(load: &ServiceLoad) -> ServiceTotals {
+    let loads = load.display_load();
+    let is_scraped = load.is_scraped();
+    let overall: Rate = loads.values().map(Rate::from_requests).sum();
+    ServiceTotals {
+        requests: overall.requests,
+        errors: overall.faults,
+        latency_mean: mean_latency(&loads.values().sum(), is_scraped),
+        is_scraped,
+        ..ServiceTotals::default()
     }
 }
 

@@ -12,7 +12,7 @@ use trimtab_registry::rollout::Rollout;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 use trimtab_rollout::current_checkpoint;
-use trimtab_rollout::status::{self, RollbackAdvice};
+use trimtab_rollout::status::{self, ErrorRates, RollbackAdvice};
 
 use crate::convert;
 use crate::monitor::alarms::deploy_advice;
@@ -31,12 +31,15 @@ pub(crate) struct DeployState {
 /// The statuses of the rollouts in a page of services. All of a rollout's services share one.
 pub(super) struct RolloutStatuses {
     alarms_by_service: HashMap<String, Vec<Alarm>>,
+    error_rates: ErrorRates,
     by_id: HashMap<Revision, (RolloutCheckpoint, DeployStatus)>,
 }
 
 impl RolloutStatuses {
-    /// Takes the alarms from `services`. If a service is listed twice, the later entry wins.
-    pub(super) fn new<'a>(services: impl Iterator<Item = &'a DescribeResponse>) -> Self {
+    /// Takes the alarms and error rates from `services`. If a service is listed twice, the later
+    /// entry wins.
+    pub(super) fn new<'a>(services: impl Iterator<Item = &'a DescribeResponse> + Clone) -> Self {
+        let error_rates = ErrorRates::of(services.clone());
         let mut alarms_by_service = HashMap::new();
         for service in services {
             if service.alarms.is_empty() {
@@ -47,6 +50,7 @@ impl RolloutStatuses {
         }
         Self {
             alarms_by_service,
+            error_rates,
             by_id: HashMap::new(),
         }
     }
@@ -63,7 +67,13 @@ impl RolloutStatuses {
             let alarms: Vec<_> = alarms.flatten().cloned().collect();
 
             let checkpoint = current_checkpoint(rollout, deploy.latest_checkpoint.clone());
-            let status = status::for_rollout(&deploy.registry, rollout, &checkpoint, &alarms);
+            let status = status::for_rollout(
+                &deploy.registry,
+                rollout,
+                &checkpoint,
+                &alarms,
+                &self.error_rates,
+            );
             (checkpoint, status)
         })
     }
@@ -87,12 +97,20 @@ impl DeployState {
         name: &ServiceName,
         group: &GroupName,
         alarms: &[Alarm],
+        error_rates: &ErrorRates,
     ) -> RollbackAdvice {
         let Some(service) = self.registry.service(name) else {
             return RollbackAdvice::Unavailable;
         };
         let checkpoint = self.latest_checkpoint.as_ref();
-        status::rollback_advice(&self.registry, service, group, checkpoint, alarms)
+        status::rollback_advice(
+            &self.registry,
+            service,
+            group,
+            checkpoint,
+            alarms,
+            error_rates,
+        )
     }
 
     /// Adds the deploy and rollout to a service's description, whose alarms must be complete.
@@ -120,10 +138,16 @@ impl DeployState {
             }
             description.rollout = Some(described);
         }
-        description.deploy = self.describe_record(service, &description.alarms);
+        description.deploy =
+            self.describe_record(service, &description.alarms, &statuses.error_rates);
     }
 
-    fn describe_record(&self, service: &Service, alarms: &[Alarm]) -> Option<v1::Deploy> {
+    fn describe_record(
+        &self,
+        service: &Service,
+        alarms: &[Alarm],
+        error_rates: &ErrorRates,
+    ) -> Option<v1::Deploy> {
         let deploy = service.deploy()?;
         let analysis = match deploy.analysis {
             Analysis::NotStarted => DeployAnalysis::NotStarted,
@@ -139,7 +163,7 @@ impl DeployState {
             .and_then(|rollout| rollout.canary(service.name()));
         let status = match canary {
             Some(canary) if canary.group == deploy.release => None,
-            _ => status::for_deploy(&self.registry, service, alarms),
+            _ => status::for_deploy(&self.registry, service, alarms, error_rates),
         };
         Some(v1::Deploy {
             group: deploy.release.to_string(),

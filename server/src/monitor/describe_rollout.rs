@@ -7,6 +7,7 @@ use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rollout::{Canary, Rollout, State};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
+use trimtab_rollout::status::ErrorRates;
 use trimtab_rollout::{
     Step, cause_to_wire, current_checkpoint, interval, short_interval_warning, status,
 };
@@ -24,9 +25,10 @@ pub(crate) fn describe(
     rollout: &Rollout,
     latest: Option<RolloutCheckpoint>,
     alarms: &[Alarm],
+    error_rates: &ErrorRates,
 ) -> v1::Rollout {
     let checkpoint = current_checkpoint(rollout, latest);
-    let status = status::for_rollout(registry, rollout, &checkpoint, alarms);
+    let status = status::for_rollout(registry, rollout, &checkpoint, alarms, error_rates);
     with_status(registry, rollout, &checkpoint, status, None)
 }
 

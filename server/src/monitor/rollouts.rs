@@ -18,6 +18,7 @@ use trimtab_registry::rejection::{Invalid, Rejection, RolloutRejection};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Rollout;
 use trimtab_registry::state::Registry;
+use trimtab_rollout::status::ErrorRates;
 
 use crate::callers::kind;
 use crate::errors::{from_invalid, from_rejection};
@@ -144,6 +145,12 @@ impl Monitor {
         status.map_or_else(Vec::new, |status| service_alarms(&status.services))
     }
 
+    /// Returns the services' error rates from the cached status, which may be a few seconds old.
+    pub(crate) fn cached_error_rates(&self) -> ErrorRates {
+        let status = self.last_status();
+        ErrorRates::of(status.iter().flat_map(|status| &status.services))
+    }
+
     /// Returns the alarms of a rollout's services, or the cached ones if the replicas are slow.
     async fn current_alarms(&self, rollout: &Rollout) -> Vec<Alarm> {
         let services: Vec<_> = rollout
@@ -205,11 +212,12 @@ impl Monitor {
             .leader_checkpoints(open.map(|rollout| rollout.id.0).collect())
             .await;
 
+        let error_rates = self.cached_error_rates();
         let descriptions = rollouts.iter().map(|rollout| {
             let checkpoint = current
                 .as_mut()
                 .and_then(|checkpoints| checkpoints.remove(&rollout.id.0));
-            let mut description = describe(registry, rollout, checkpoint, alarms);
+            let mut description = describe(registry, rollout, checkpoint, alarms, &error_rates);
             if current.is_none() && rollout.is_live() {
                 let warning = "the leader is unavailable; showing values from the last checkpoint";
                 description.warnings.push(warning.to_owned());

@@ -133,7 +133,12 @@ impl Deliveries {
                 let cluster_id = monitor.cluster.raft.cluster_id();
                 let alarms = monitor.cached_alarms();
                 events.push(Event::from_rollout(
-                    cluster_id, &registry, rollout, next, &alarms,
+                    cluster_id,
+                    &registry,
+                    rollout,
+                    next,
+                    &alarms,
+                    &monitor.cached_error_rates(),
                 ));
             }
         }

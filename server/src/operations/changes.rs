@@ -88,7 +88,8 @@ impl Operations {
         })
     }
 
-    /// Rolls back a group or restores an earlier route.
+    /// Rolls back a group or restores an earlier route. Unless forced, fails if that would overload
+    /// a release and fail more requests than are failing now.
     pub(crate) async fn rollback(
         &self,
         client: Principal,
@@ -106,9 +107,13 @@ impl Operations {
         // which may be a few seconds old.
         let status = self.monitor.last_status();
 
-        let outcome = self
-            .execute_as(&client, Command::Rollback(command), dry_run)
-            .await?;
+        let is_forced = command.change.force;
+        let command = Command::Rollback(command);
+        if !is_forced {
+            self.check_overload(&client, &command).await?;
+        }
+
+        let outcome = self.execute_as(&client, command, dry_run).await?;
         let Outcome::RolledBack(outcome) = outcome else {
             return Err(unexpected_outcome(&outcome));
         };

@@ -10,7 +10,7 @@ use trimtab_proto::v1::{
 use trimtab_registry::command::Command;
 use trimtab_registry::outcome::{Outcome, RouteUpdate};
 use trimtab_registry::revision::Revision;
-use trimtab_registry::rollout::Rollout;
+use trimtab_registry::rollout::{Action, Rollout};
 use trimtab_rollout::Forecast;
 
 use crate::advice;
@@ -102,10 +102,14 @@ impl Operations {
             .map_err(from_invalid)?;
         debug!(service = %command.service, action = ?command.action, dry_run, "rollout update requested");
 
+        let is_guarded = command.action == Action::Abort && !command.change.force;
+        let command = Command::UpdateRollout(command);
+        if is_guarded {
+            self.check_overload(&client, &command).await?;
+        }
+
         let registry_before = self.cluster.raft.registry();
-        let outcome = self
-            .execute_as(&client, Command::UpdateRollout(command), dry_run)
-            .await?;
+        let outcome = self.execute_as(&client, command, dry_run).await?;
 
         let Outcome::Rollout {
             rollout,

@@ -331,6 +331,18 @@ def lost_spare(fixture):
     fleet.require_rolled_back()
 
 
+def larger_batch(fixture):
+    """Goes back under traffic on so few machines that the registry finds the old release small."""
+    fleet = Fleet(fixture, size=4, bake=UNANALYZED_BAKE)
+    fleet.run_interrupted(stop_at=7_500)
+    fixture.call(rate=int(RATE * 2))
+    until("the error rate is known", MINUTE, lambda: fleet.status()["totals"]["requests"] >= 60)
+
+    fleet.options, fleet.serving = "--spares 1 --batch 3", 2
+    fleet.run("--back")
+    fleet.require_rolled_back()
+
+
 CHECKS = {
     "fleet-quick-interrupted": idle,
     "fleet-quick-never-starts": never_starts,
@@ -338,6 +350,7 @@ CHECKS = {
     "fleet-overloaded": overloaded,
     "fleet-promoted": promoted,
     "fleet-lost-spare": lost_spare,
+    "fleet-larger-batch": larger_batch,
     "fleet-torn-down": torn_down,
     "fleet-one-spare": healthy,
     "fleet-no-spare": partial(healthy, spares=0),

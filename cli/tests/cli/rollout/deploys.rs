@@ -2,8 +2,10 @@
 
 use serde_json::json;
 use trimtab_tests::address::unused_address;
+use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::Process;
 
+use super::caller::{Caller, Faults};
 use super::{Releases, TIMED_PLAN, assert_contains_in_order, only};
 
 /// The deploy script, for a staging service with no traffic.
@@ -139,6 +141,33 @@ fn new_build_on_the_idle_color_is_undone_by_following_the_hint() {
 
     releases.expect(0, &restore);
     assert_eq!(releases.weights("catalog"), only("v2"));
+}
+
+#[test]
+fn rollback_to_a_small_release_needs_force_while_few_requests_fail() {
+    let mut releases = Releases::new(&["catalog"]);
+    releases.expect(0, "switch catalog v2");
+    for id in ["b", "c", "d"] {
+        releases.instances.push(releases.install("v2", id));
+    }
+    let _caller = Caller::start(&releases, &["catalog"], Faults::default());
+    wait_until("the error rate is known", || {
+        let preview = releases.registry.run(&["rollback", "catalog", "--dry-run"]);
+        (preview.code == Some(3)).then_some(())
+    });
+
+    let hints = [
+        "Scale up catalog v1",
+        "75% of requests could fail, compared with 0% now",
+        "`trimtab shift catalog v1=25 v2=75`",
+        "--force",
+    ];
+    assert_contains_in_order(&releases.expect(3, "rollback catalog").stderr, &hints);
+    let status = releases.expect(0, "status catalog").stdout;
+    assert!(!status.contains("trimtab rollback"), "{status}");
+
+    releases.expect(0, "rollback catalog --force --no-wait");
+    assert_eq!(releases.weights("catalog"), only("v1"));
 }
 
 #[test]

@@ -145,7 +145,8 @@ fn abort_without_a_ready_control_needs_force() {
         &["99% but no ready instances", "Start instances of v1"],
     );
     assert!(!printed.contains("trimtab rollback"), "{printed}");
-    releases.expect_error(3, "not_ready", "rollout abort catalog");
+    let error = releases.expect_error(3, "not_ready", "rollout abort catalog");
+    assert!(!error.stderr.contains("force"), "{}", error.stderr);
     releases.expect(0, "rollout abort catalog --force");
 }
 

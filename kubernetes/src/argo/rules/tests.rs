@@ -5,7 +5,8 @@ use std::time::Duration;
 use serde_json::json;
 use trimtab_proto::v1::{
     Alarm, Deploy, DeployStatus, GroupStatus, GroupWeight, Instance, InstanceDetail,
-    InstanceOrigin, InstanceStatus, Rollout, RolloutPlan, RolloutTarget, Route, StepBack,
+    InstanceOrigin, InstanceStatus, Rollout, RolloutPlan, RolloutTarget, Route, ServiceTotals,
+    StepBack,
 };
 
 use super::*;
@@ -239,6 +240,31 @@ fn switch_to_stable_waits_for_ready_pods_even_after_teardown() {
     case.argo.stable.ready = 0;
     case.argo.pause = Some(PAUSE.to_owned());
     case.expect(None, &["StableNotReady"]);
+}
+
+#[test]
+fn switch_to_a_small_stable_release_must_not_fail_more_requests() {
+    for (new_percent, ready, errors, switches) in [
+        (100, 2, Some(100), true),
+        (100, 2, Some(10), false),
+        (100, 2, None, false),
+        (100, 0, Some(100), false),
+        (25, 1, None, true),
+    ] {
+        let mut case = at(new_percent).moved_to("old", "old");
+        case.service.status.groups[0].ready = ready;
+        case.service.status.totals = errors.map(|errors| ServiceTotals {
+            requests: 100,
+            errors,
+            ..ServiceTotals::default()
+        });
+
+        if switches {
+            case.expect(Some(Action::SwitchToStable), &[]);
+        } else {
+            case.expect(None, &["Waiting"]);
+        }
+    }
 }
 
 #[test]

@@ -15,14 +15,13 @@ use crate::model::deploy::Analysis;
 use crate::model::destination::Level;
 use crate::model::group::{GroupState, Standing, Tally};
 use crate::model::history::ChangeKind;
-use crate::model::name::{GroupName, ServiceName};
+use crate::model::name::GroupName;
 use crate::model::notice::{NextStep, Notice, Verb};
 use crate::model::rejection::{Rejection, RollbackBlocked, TooFewReady, percent};
 use crate::model::revision::Revision;
 use crate::model::route::{Route, format_weights};
 use crate::model::service::{NewRoute, Service};
 use crate::model::source::Origin;
-use crate::model::state::Registry;
 
 /// Maximum number of releases to suggest in a rejection.
 const CHOICES_MAX: usize = 10;
@@ -49,25 +48,31 @@ impl RollbackMode {
     }
 }
 
-impl Registry {
-    /// Returns the group that rolling back `group` would leave with less than 75% of the capacity
-    /// it needs, if there is one.
-    pub fn rollback_shortage(&self, name: &ServiceName, group: &GroupName) -> Option<TooFewReady> {
-        let (service, current) = self.service_and_route(name, None).ok()?;
-        let undo = Undo::Group(Some(group.clone()));
-        let new = plan(service, current, &undo, RollbackMode::Guarded)
-            .ok()?
-            .new?;
+impl Service {
+    /// Returns the groups that rolling back to `new` would leave with less than 75% of the capacity
+    /// they need, except for those that already serve most of that traffic.
+    pub fn rollback_shortages(&self, new: &Route) -> Vec<TooFewReady> {
+        let Some(current) = self.route() else {
+            return Vec::new();
+        };
 
         // The other region's capacity is unknown, and the operator has opted in to using it.
-        if fails_over(service, &new.route, Some(group)) {
-            return None;
+        if fails_over(self, new, current.weighted_groups_not_in(new).next()) {
+            return Vec::new();
         }
-        CapacityGuard::new(service, current, &service.tally()).severe_shortage(&new.route.weights)
-    }
-}
 
-impl Service {
+        // A group without ready instances leaves its share to the others.
+        let tallies = self.tally();
+        let is_ready = |name: &GroupName| tallies.get(name).is_some_and(|tally| tally.ready > 0);
+        let served = new.weights.filter_groups(is_ready);
+
+        let guard = CapacityGuard::new(self, current, &tallies);
+        guard
+            .severe_shortages(served.as_ref().unwrap_or(&new.weights))
+            .filter(|shortage| !shortage.is_mostly_served(self.weight(&shortage.group)))
+            .collect()
+    }
+
     /// Returns the step that undoes the latest return, in case it was really a new build under an
     /// old name.
     ///
@@ -148,7 +153,9 @@ pub(crate) fn plan(
     let guard = CapacityGuard::new(service, current, &tallies);
     for (group, weight) in route.weights.iter() {
         if let Some(shortage) = guard.shortage(group, weight, min_ready) {
-            planned.warnings.push(shortage.to_string().into());
+            planned
+                .warnings
+                .push(format!("{shortage}. Start more instances").into());
         }
     }
 

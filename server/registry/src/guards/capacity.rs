@@ -94,10 +94,15 @@ impl<'a> CapacityGuard<'a> {
 
     /// Returns a group that would gain weight with less than 75% of the capacity it needs.
     pub(crate) fn severe_shortage(&self, new: &Weights) -> Option<TooFewReady> {
+        self.severe_shortages(new).next()
+    }
+
+    /// Like [`Self::severe_shortage`], but returns every such group.
+    pub(crate) fn severe_shortages(&self, new: &Weights) -> impl Iterator<Item = TooFewReady> {
         new.iter()
             .filter(|(group, weight)| *weight > self.service.weight(group))
             .filter_map(|(group, weight)| self.shortage(group, weight, MinReady::Proportional))
-            .find(|shortage| !shortage.is_within_tolerance())
+            .filter(|shortage| !shortage.is_within_tolerance())
     }
 
     /// Returns the shortage if `group` lacks the ready instances or capacity for `weight`.
@@ -154,6 +159,21 @@ impl<'a> CapacityGuard<'a> {
             ready_capacity: tally.ready_capacity,
             needed,
         }
+    }
+}
+
+impl TooFewReady {
+    /// Returns the largest weight that the group has the capacity for, or `None` if nothing is
+    /// serving traffic to estimate that from.
+    pub fn weight_that_fits(&self) -> Option<u32> {
+        let Requirement::Capacity {
+            serving_capacity, ..
+        } = self.needed
+        else {
+            return None;
+        };
+        let scaled = u128::from(self.ready_capacity) * u128::from(WHOLE);
+        u32::try_from(scaled.checked_div(serving_capacity.into())?).ok()
     }
 }
 

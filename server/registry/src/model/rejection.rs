@@ -369,10 +369,6 @@ impl Rejection {
             | Self::RuleWithoutInstance { .. }
             | Self::GroupHasWeight { only: true, .. }
             | Self::LastReady { .. }
-            | Self::RollbackBlocked {
-                cause: RollbackBlocked::NoneReady { .. },
-                ..
-            }
             | Self::Deploy(
                 DeployRejection::NotPassed { .. }
                 | DeployRejection::Unfinished {
@@ -491,7 +487,7 @@ pub enum RollbackBlocked {
     },
     /// The earlier route has no ready instance.
     #[error(
-        "cannot roll {service} back to {} until at least one instance is ready",
+        "cannot roll {service} back to {}: no instances are ready, so start some first",
         format_groups(.groups)
     )]
     NoneReady {

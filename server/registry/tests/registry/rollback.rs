@@ -234,7 +234,13 @@ fn restoring_a_route_without_ready_instances_requires_force() {
         world.apply(&deregister(lease)).unwrap();
     }
     for undo in [Undo::Group(None), Undo::Since(Revision(1))] {
-        let (cause, choices) = rollback_blocked(world.rejected(&rollback("s", undo)));
+        let rejection = world.rejected(&rollback("s", undo));
+        assert!(
+            rejection.overrides().is_empty(),
+            "force would fail every request"
+        );
+
+        let (cause, choices) = rollback_blocked(rejection);
         assert!(
             matches!(cause, RollbackBlocked::NoneReady { .. }),
             "{cause}"

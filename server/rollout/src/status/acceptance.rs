@@ -7,6 +7,7 @@ use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Rollback, RollbackTarget, Teardown,
     TeardownTarget, Undo, UpdateRollout,
 };
+use trimtab_registry::name::ServiceName;
 use trimtab_registry::rollout;
 use trimtab_registry::state::Registry;
 
@@ -18,7 +19,7 @@ pub(super) fn accepts(registry: &Registry, action: &Action) -> bool {
 }
 
 /// Returns the command that the CLI and console send for `action`.
-fn to_command(action: &Action) -> Option<Command> {
+pub(super) fn to_command(action: &Action) -> Option<Command> {
     let service = action.service.parse().ok()?;
     let target = &action.target;
     let change = Change::default();
@@ -30,12 +31,8 @@ fn to_command(action: &Action) -> Option<Command> {
         ActionKind::PromoteAll => rollout::Action::PromoteAll,
         ActionKind::Abort => rollout::Action::Abort,
         ActionKind::Rollback => {
-            let targets = vec![RollbackTarget {
-                service,
-                undo: Undo::Group(Some(target.parse().ok()?)),
-                expected: None,
-            }];
-            return Some(Command::Rollback(Rollback { targets, change }));
+            let undo = Undo::Group(Some(target.parse().ok()?));
+            return Some(rollback_command(service, undo));
         }
         ActionKind::Teardown => {
             return Some(Command::Teardown(Teardown {
@@ -66,4 +63,14 @@ fn to_command(action: &Action) -> Option<Command> {
         checked_step: None,
         change,
     }))
+}
+
+pub(super) fn rollback_command(service: ServiceName, undo: Undo) -> Command {
+    let targets = vec![RollbackTarget {
+        service,
+        undo,
+        expected: None,
+    }];
+    let change = Change::default();
+    Command::Rollback(Rollback { targets, change })
 }

@@ -4,17 +4,20 @@ use trimtab_proto::internal::v1::Diagnosis;
 use trimtab_proto::v1::{
     Action, ActionKind, Alarm, AlarmKind, DeployCondition, RolloutCause, SuggestedAction,
 };
+use trimtab_registry::command::Undo;
 use trimtab_registry::deploy::{Analysis, Deploy};
 use trimtab_registry::name::GroupName;
+use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Cause, Rollout, State};
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
-use super::acceptance::accepts;
+use super::acceptance::{accepts, rollback_command};
 use super::condition::Problem;
 use super::{
-    Release, RollbackAdvice, Situation, control_problem, join_groups, restart, rollback_advice,
+    Overload, Release, RollbackAdvice, Situation, control_problem, join_groups, restart,
+    rollback_advice,
 };
 
 /// Returns whether `alarm` means that the release that `successor` replaced may still be needed.
@@ -136,6 +139,7 @@ impl Situation<'_> {
             group,
             Some(self.checkpoint),
             self.alarms,
+            self.error_rates,
         ) {
             RollbackAdvice::Safe(action) => {
                 let old = match action.kind() {
@@ -178,6 +182,10 @@ impl Situation<'_> {
                     suggestions.push("If neither release will do, roll out a fixed one", None);
                 }
             }
+            RollbackAdvice::TooSmall(warning, shift) => {
+                suggestions.push(warning, None);
+                suggestions.list.extend(shift.filter(|_| may_be_needed));
+            }
             // While the old release has weight, a live rollout's remedies already say this.
             RollbackAdvice::Unavailable
                 if service.is_deployed(group)
@@ -193,8 +201,25 @@ impl Situation<'_> {
         }
 
         if let Some((step, revision)) = undo_return {
-            let restore = format!("trimtab rollback {} --to {revision}", service.name());
-            suggestions.push(step.purpose, Some(Action::command(restore)));
+            self.suggest_restoring(suggestions, service, step.purpose, revision);
+        }
+    }
+
+    /// Suggests restoring the route from `revision`, or scaling up if that would need `force`.
+    fn suggest_restoring(
+        &self,
+        suggestions: &mut Suggestions<'_>,
+        service: &Service,
+        advice: String,
+        revision: Revision,
+    ) {
+        let command = rollback_command(service.name().clone(), Undo::Since(revision));
+        match Overload::of(self.registry, &command, self.error_rates) {
+            Some(overload) if overload.needs_force() => suggestions.push(overload.warning(), None),
+            _ => {
+                let restore = format!("trimtab rollback {} --to {revision}", service.name());
+                suggestions.push(advice, Some(Action::command(restore)));
+            }
         }
     }
 

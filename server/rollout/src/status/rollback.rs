@@ -1,13 +1,14 @@
 //! Decides whether a rollback is possible and safe.
 
 use trimtab_proto::internal::v1::RolloutCheckpoint;
-use trimtab_proto::v1::{Action, ActionKind, Alarm, AlarmKind};
+use trimtab_proto::v1::{Action, ActionKind, Alarm, AlarmKind, SuggestedAction};
 use trimtab_registry::name::GroupName;
 use trimtab_registry::rollout::{Rollout, State};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
-use super::acceptance::accepts;
+use super::acceptance::{accepts, to_command};
+use super::overload::{ErrorRates, Overload};
 use crate::checkpoint::stored_checkpoint;
 
 /// What to tell an operator who may want to roll a release back.
@@ -23,6 +24,9 @@ pub enum RollbackAdvice {
     /// A rollback would probably do harm, so the text should be shown instead of the action, or
     /// before it.
     Unsafe(String, Action),
+    /// The old release is so small that a rollback would need `force`. The text says so, and there
+    /// may be a way to move part of the traffic.
+    TooSmall(String, Option<SuggestedAction>),
 }
 
 /// Returns the advice on rolling back `group`.
@@ -35,22 +39,18 @@ pub fn rollback_advice(
     group: &GroupName,
     checkpoint: Option<&RolloutCheckpoint>,
     alarms: &[Alarm],
+    error_rates: &ErrorRates,
 ) -> RollbackAdvice {
     let rollout = rollout_of(registry, service, group);
     // After a multi-service rollout ships, `rollback` would only affect the service that it names.
     let abort = Action::new(ActionKind::Abort, service.name().as_str(), group.as_str());
-    let (action, canaries) = match rollout {
-        Some(rollout) if rollout.canaries.len() > 1 && accepts(registry, &abort) => {
-            (abort, &rollout.canaries[..])
-        }
-        _ => {
-            let rollback = Action::new(
-                ActionKind::Rollback,
-                service.name().as_str(),
-                group.as_str(),
-            );
-            (rollback, &[][..])
-        }
+    let action = match rollout {
+        Some(rollout) if rollout.canaries.len() > 1 && accepts(registry, &abort) => abort,
+        _ => Action::new(
+            ActionKind::Rollback,
+            service.name().as_str(),
+            group.as_str(),
+        ),
     };
     let is_rolled_back = service
         .group(group)
@@ -59,27 +59,33 @@ pub fn rollback_advice(
         return RollbackAdvice::Unavailable;
     }
 
+    let overload =
+        to_command(&action).and_then(|command| Overload::of(registry, &command, error_rates));
     let problem = control_problem(registry, service, group, checkpoint);
     let is_analyzed = rollout.is_some_and(Rollout::is_under_analysis);
     let alarm = alarms
         .iter()
         .find(|alarm| is_about_rollback_target(alarm, service));
     let current_problem = if is_analyzed { problem.as_ref() } else { None };
-    if let Some(problem) = current_problem.or(alarm.map(|alarm| &alarm.message)) {
-        return RollbackAdvice::Unsafe(format!("Rolling back may be unsafe: {problem}"), action);
+    let warning = current_problem
+        .or(alarm.map(|alarm| &alarm.message))
+        .map(|problem| format!("Rolling back may be unsafe: {problem}"));
+
+    // Scaling up or shifting traffic is no answer if the old release is also faulty.
+    if let Some(overload) = overload.as_ref().filter(|overload| overload.needs_force()) {
+        return match warning {
+            Some(warning) => RollbackAdvice::TooSmall(warning, None),
+            None => {
+                RollbackAdvice::TooSmall(overload.warning(), overload.shift_that_fits(registry))
+            }
+        };
+    }
+    if let Some(warning) = warning {
+        return RollbackAdvice::Unsafe(warning, action);
     }
 
-    let others = canaries
-        .iter()
-        .map(|canary| (&canary.service, &canary.group));
-    let mut releases = [(service.name(), group)].into_iter().chain(others);
-    if let Some(shortage) =
-        releases.find_map(|(name, group)| registry.rollback_shortage(name, group))
-    {
-        let mut warning = format!(
-            "Scale up {} {} before rolling back, or it may be overloaded (ready instances: {})",
-            shortage.service, shortage.group, shortage.ready
-        );
+    if let Some(overload) = overload.filter(|overload| !overload.has_nothing_to_lose()) {
+        let mut warning = overload.warning();
         // A fleet without spare machines can only go back gradually, which a rollout doesn't allow.
         if rollout.is_some_and(Rollout::is_bake) {
             warning += ". Without spare machines, end the bake and go back in steps with \

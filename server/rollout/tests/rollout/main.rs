@@ -25,6 +25,7 @@ mod leader;
 mod metrics;
 mod noisy_service;
 mod offers;
+mod overload;
 mod queries;
 mod recorded_requests;
 mod recordings;

@@ -10,12 +10,15 @@ use proptest::sample::Index;
 use trimtab_proto::v1::{DeployCondition, DeployStatus};
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, NewCanary, Rollback, RollbackTarget, StartRollout,
-    Teardown, TeardownTarget, Undo, UpdateRollout,
+    Target, Teardown, TeardownTarget, Undo, UpdateRollout,
 };
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, IfNoData, Plan};
+use trimtab_registry::route::Weights;
+use trimtab_rollout::status::Overload;
 
-use crate::registry::{Log, bake_for, canary, rollback};
+use crate::overload::error_rates;
+use crate::registry::{Log, bake_for, canary, rollback, shift};
 use crate::world::{HEALTHY, Release, World, failing, with_latency};
 
 pub(crate) fn check(log: &Log, status: &DeployStatus) {
@@ -65,6 +68,14 @@ fn parse(log: &Log, line: &str) -> Option<Command> {
             }],
             change,
         }),
+        ["shift", "s", ref shares @ ..] => {
+            let weights = shares.iter().map(|share| {
+                let (group, percent) = share.split_once('=').unwrap();
+                let weight = (percent.parse::<f64>().unwrap() * 100.0).round() as u32;
+                (group.parse().unwrap(), weight)
+            });
+            shift(Target::Weights(Weights::new(weights).unwrap()), false)
+        }
         ["rollout", "abort", service, group] => update(Action::Abort, service, group),
         ["rollout", "pause", service, group] => update(Action::Pause, service, group),
         ["rollout", "resume", service, group] => update(Action::Resume, service, group),
@@ -179,6 +190,7 @@ proptest! {
     fn every_offered_action_is_accepted(
         bake_percent in prop::option::of(prop::sample::select(vec![25, 100])),
         healthy_seconds in prop::sample::select(vec![0, 200, 1_000]),
+        error_percent in prop::option::of(prop::sample::select(vec![0, 10, 60, 100])),
         events in prop::collection::vec((events(), 1..40_u32), 1..10),
     ) {
         let mut world = World::with_history(3, HEALTHY);
@@ -199,8 +211,18 @@ proptest! {
                     return Ok(());
                 }
 
-                let status = world.status();
+                let rates = error_rates(error_percent);
+                let status = world.status_given(&[], &rates);
                 check(&world.log, &status);
+                for command in commands(&world.log, &status) {
+                    let is_rollback = match &command {
+                        Command::UpdateRollout(update) => update.action == Action::Abort,
+                        command => matches!(command, Command::Rollback(_)),
+                    };
+                    let overload = Overload::of(&world.log.registry, &command, &rates);
+                    let needs_force = overload.is_some_and(|overload| overload.needs_force());
+                    prop_assert!(!(is_rollback && needs_force), "{command:?}: {status:#?}");
+                }
                 if world.log.rollout().is_held() || status.condition() == DeployCondition::NewReleaseWorse {
                     prop_assert!(status.advice().next().is_some(), "{status:#?}");
                 }

@@ -86,7 +86,13 @@ impl Log {
             let checkpoint = current_checkpoint(&after, None);
             offers::check(
                 self,
-                &status::for_rollout(&self.registry, &after, &checkpoint, &[]),
+                &status::for_rollout(
+                    &self.registry,
+                    &after,
+                    &checkpoint,
+                    &[],
+                    &Default::default(),
+                ),
             );
         }
         Ok(outcome)

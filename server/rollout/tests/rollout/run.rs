@@ -285,7 +285,13 @@ impl Run {
         let services = stored_checkpoint(&rollout).services;
         let bakes = services.into_iter().filter_map(|service| service.bake);
         let checkpoint = current_checkpoint(&rollout, Some(self.analyzer.checkpoint()));
-        let status = status::for_rollout(&self.log.registry, &rollout, &checkpoint, &[]);
+        let status = status::for_rollout(
+            &self.log.registry,
+            &rollout,
+            &checkpoint,
+            &[],
+            &Default::default(),
+        );
         Summary {
             advice: status.advice().map(ToString::to_string).collect(),
             message: rollout.finding.message(),

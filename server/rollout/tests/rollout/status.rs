@@ -22,7 +22,14 @@ fn advice(status: &DeployStatus) -> Vec<String> {
 fn rollback_advice(world: &World) -> RollbackAdvice {
     let registry = &world.log.registry;
     let service = registry.service(&"s".parse().unwrap()).unwrap();
-    status::rollback_advice(registry, service, &"v2".parse().unwrap(), None, &[])
+    status::rollback_advice(
+        registry,
+        service,
+        &"v2".parse().unwrap(),
+        None,
+        &[],
+        &Default::default(),
+    )
 }
 
 fn error_alarm(affects_every_release: bool) -> Alarm {

@@ -16,6 +16,7 @@ use trimtab_registry::instance::Status;
 use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::rollout::{Plan, State};
 use trimtab_rollout::reason::Reason;
+use trimtab_rollout::status::ErrorRates;
 use trimtab_rollout::{Controller, Decision, current_checkpoint, status, stored_checkpoint};
 
 use crate::registry::Log;
@@ -194,9 +195,19 @@ impl World {
     }
 
     pub(crate) fn status_with(&self, alarms: &[Alarm]) -> DeployStatus {
+        self.status_given(alarms, &ErrorRates::default())
+    }
+
+    pub(crate) fn status_given(&self, alarms: &[Alarm], error_rates: &ErrorRates) -> DeployStatus {
         let rollout = self.log.rollout();
         let checkpoint = current_checkpoint(&rollout, self.controller.checkpoint(rollout.id));
-        status::for_rollout(&self.log.registry, &rollout, &checkpoint, alarms)
+        status::for_rollout(
+            &self.log.registry,
+            &rollout,
+            &checkpoint,
+            alarms,
+            error_rates,
+        )
     }
 
     #[track_caller]

@@ -3,19 +3,27 @@
 //! The status depends on which alarms are firing, so this takes two passes: [`adjust_rollbacks`]
 //! while the alarms are being raised, and [`fill_in`] once the status is known.
 
-use trimtab_proto::v1::{ActionKind, Alarm, AlarmKind, DeployStatus};
+use trimtab_proto::v1::{ActionKind, Alarm, AlarmKind, DeployStatus, ServiceTotals};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::notice::Verb;
-use trimtab_rollout::status::{self, RollbackAdvice};
+use trimtab_rollout::status::{self, ErrorRates, RollbackAdvice};
 
 use super::action;
 use crate::monitor::describe_deploy::DeployState;
 
 /// Replaces or removes each suggested rollback that would be rejected, useless or harmful.
-pub(super) fn adjust_rollbacks(alarms: &mut [Alarm], service: &ServiceName, deploy: &DeployState) {
+pub(super) fn adjust_rollbacks(
+    alarms: &mut [Alarm],
+    service: &ServiceName,
+    deploy: &DeployState,
+    totals: &ServiceTotals,
+) {
     for alarm in alarms.iter_mut() {
         alarm.service = service.to_string();
     }
+
+    let mut error_rates = ErrorRates::default();
+    error_rates.set(service.as_str(), totals);
 
     let firing = alarms.to_vec();
     for alarm in alarms {
@@ -23,7 +31,7 @@ pub(super) fn adjust_rollbacks(alarms: &mut [Alarm], service: &ServiceName, depl
             .action
             .take_if(|action| action.kind() == ActionKind::Rollback);
         if let Some(group) = rollback.and_then(|rollback| rollback.target.parse().ok()) {
-            adjust_rollback(alarm, service, &group, deploy, &firing);
+            adjust_rollback(alarm, service, &group, deploy, &firing, &error_rates);
         }
     }
 }
@@ -34,6 +42,7 @@ fn adjust_rollback(
     group: &GroupName,
     deploy: &DeployState,
     firing: &[Alarm],
+    error_rates: &ErrorRates,
 ) {
     if let Some(rollout) = deploy.live_rollout() {
         let canary = rollout.canary(service);
@@ -51,13 +60,15 @@ fn adjust_rollback(
         }
     }
 
-    match deploy.rollback_advice(service, group, firing) {
+    match deploy.rollback_advice(service, group, firing, error_rates) {
         RollbackAdvice::Safe(rollback) => alarm.action = Some(rollback),
         RollbackAdvice::Doubtful(advice, rollback) => {
             alarm.advice = advice;
             alarm.action = Some(rollback);
         }
-        RollbackAdvice::Unsafe(warning, _) => alarm.advice = warning,
+        RollbackAdvice::Unsafe(warning, _) | RollbackAdvice::TooSmall(warning, _) => {
+            alarm.advice = warning
+        }
         RollbackAdvice::Unavailable => alarm.advice.clear(),
     }
 }

@@ -10,6 +10,7 @@ use super::{
     action, address_conflicts, deploy_advice, instances, mass_expiry, requests, rollout, route,
     unconfirmed_route,
 };
+use crate::monitor::describe::request_totals;
 use crate::monitor::service_details::ServiceDetails;
 use crate::monitor::stored_state::StoredState;
 
@@ -47,7 +48,7 @@ pub(in crate::monitor) fn alarms(
     }
     add_lost_instances(&mut alarms, view, groups, details);
 
-    adapt_to_rollout(&mut alarms, view, stored);
+    adapt_to_rollout(&mut alarms, view, load, stored);
     adapt_to_failing_requests(&mut alarms, view, groups);
     if stored.has_sources {
         super::pods::adjust(&mut alarms, view, load, stored);
@@ -186,8 +187,13 @@ fn switch_target<'a>(alarm: &Alarm, groups: &'a [GroupStatus]) -> Option<&'a Gro
 
 /// Adjusts rollback advice and merges in the live rollout's alarms. If there is no live rollout,
 /// reports any traffic split recovered after data loss.
-fn adapt_to_rollout(alarms: &mut Vec<Alarm>, view: &ServiceView, stored: &StoredState) {
-    deploy_advice::adjust_rollbacks(alarms, &view.service, &stored.deploy);
+fn adapt_to_rollout(
+    alarms: &mut Vec<Alarm>,
+    view: &ServiceView,
+    load: &ServiceLoad,
+    stored: &StoredState,
+) {
+    deploy_advice::adjust_rollbacks(alarms, &view.service, &stored.deploy, &request_totals(load));
 
     if let Some(rollout_alarms) = &stored.rollout_alarms {
         alarms.retain(|alarm| !rollout::is_replaced_by_rollout(alarm));

@@ -9,6 +9,7 @@ use trimtab_registry::rollout::{Notification, NotificationKind, Rollout, State};
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
+use trimtab_rollout::status::ErrorRates;
 
 use crate::monitor::alarm_tracker::{AlarmKey, Change};
 use crate::monitor::describe_rollout::describe;
@@ -34,6 +35,7 @@ impl Event {
         rollout: &Rollout,
         notification: &Notification,
         alarms: &[Alarm],
+        error_rates: &ErrorRates,
     ) -> Event {
         let (kind, phrase) = event_kind_and_phrase(notification, rollout);
         let canaries: Vec<String> = rollout
@@ -44,7 +46,7 @@ impl Event {
         let event = format!("The {} of {} {phrase}", rollout.noun(), canaries.join(", "));
 
         // If the rollout has moved on, its status would describe a later event.
-        let description = describe(registry, rollout, None, alarms);
+        let description = describe(registry, rollout, None, alarms, error_rates);
         let is_latest = rollout.notifications.last() == Some(notification)
             && rollout.changed_at <= notification.at;
         let text = match notification.message.as_str() {

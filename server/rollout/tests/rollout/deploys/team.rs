@@ -122,7 +122,8 @@ impl Team {
             .groups()
             .map(|group| &group.name)
             .filter(|name| {
-                rollback_advice(registry, service, name, None, &[]) != RollbackAdvice::Unavailable
+                rollback_advice(registry, service, name, None, &[], &Default::default())
+                    != RollbackAdvice::Unavailable
             })
             .filter(|name| self.builds[name.as_str()] == Build::Bad)
             .map(|name| NextStep::new("", Verb::Rollback).target(name));
