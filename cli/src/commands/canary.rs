@@ -1,13 +1,16 @@
 //! `trimtab canary`: sends a share of a service's traffic to one group.
 
+mod bake_wait;
+
 use clap::Args;
 use trimtab_admin::change::{CanaryShare, ServiceShift, ShiftTarget};
 use trimtab_admin::percent::Percent;
 
+use self::bake_wait::BakeWait;
 use crate::args::ChangeArgs;
 use crate::change;
 use crate::context::Context;
-use crate::error::CliError;
+use crate::error::{CliError, ErrorReason};
 
 pub(crate) const EXAMPLES: &str = "\
 The other groups divide the remaining traffic in their current proportions. With `even`, the share
@@ -15,7 +18,11 @@ follows ready capacity, up to 10%: one instance of v42 alongside 99 of v41 recei
 
 Nothing rolls the canary back for errors until you run `trimtab bake`. The command is safe to repeat
 and never lowers a share; use `trimtab shift` for that. Any other unfinished canary is rolled back
-first. For details, see docs/reference/deploys.md.
+first.
+
+If the last release is still baking at 100%, the command waits for that, with no time limit unless
+you set --timeout or --no-wait. It exits with code 3 if the bake is held or paused, or if another
+deploy starts first. For details, see docs/reference/deploys.md.
 
 Examples:
   trimtab canary catalog v42                  the same share for each instance, at most 10%
@@ -55,7 +62,30 @@ pub(crate) async fn run(args: &CanaryArgs, context: &Context) -> Result<(), CliE
     let mut shift = ServiceShift::new(&args.service, target);
     shift.expected_route_revision = args.change.expected_revision(&args.service)?;
     shift.min_ready = args.min_ready;
-    change::shift(context, &args.change, args.redeploy, &[shift]).await
+    let send = async |context: &Context, shift: ServiceShift| {
+        change::shift(context, &args.change, args.redeploy, &[shift]).await
+    };
+
+    let rejection = match send(context, shift.clone()).await {
+        Err(error) if error.reason() == ErrorReason::NotReady && args.change.should_wait() => error,
+        result => return result,
+    };
+    let Some(wait) = BakeWait::start(context, &args.service, &args.group).await else {
+        return Err(rejection);
+    };
+
+    // Several jobs may be waiting. Pinning the revision keeps all but the first from deploying.
+    let is_pinned = shift.expected_route_revision.is_some();
+    loop {
+        let revision = wait.until_ended(context).await?;
+        let mut shift = shift.clone();
+        shift.expected_route_revision.get_or_insert(revision);
+
+        match send(&context.for_next_change(), shift).await {
+            Err(error) if error.reason() == ErrorReason::Conflict && !is_pinned => {}
+            result => return result,
+        }
+    }
 }
 
 fn parse_share(text: &str) -> Result<CanaryShare, String> {

@@ -97,8 +97,9 @@ fn revert_or_next_commit_during_the_second_bake_leads_to_a_rollback() {
 
     for (code, line) in [
         (1, "canary catalog v1"),
-        (3, "canary catalog v1 --redeploy"),
-        (3, "canary catalog v3"),
+        (3, "canary catalog v1 --redeploy --no-wait"),
+        (3, "canary catalog v3 --no-wait"),
+        (3, "canary catalog v3 --dry-run"),
     ] {
         let error = releases.expect(code, line).stderr;
         assert_contains_in_order(&error, &["`trimtab rollback catalog v2`"]);
@@ -109,6 +110,68 @@ fn revert_or_next_commit_during_the_second_bake_leads_to_a_rollback() {
         releases.expect(0, "rollback catalog");
         assert_eq!(releases.weights("catalog"), only("v1"));
     }
+}
+
+/// Returns a service whose v2 is in its second bake, which outlives the job that started it.
+fn second_bake() -> Releases {
+    let releases = Releases::new(&["catalog"]);
+    releases.expect(0, "switch catalog v2");
+    let bake = releases.job("bake catalog v2 --for 10m --if-no-data continue", None);
+    bake.wait_for_stderr("v2 baking at 100%");
+    releases
+}
+
+#[test]
+fn canary_waits_for_the_second_bake_however_it_ends() {
+    for (skip, control) in [
+        ("rollout promote catalog v2", "v2"),
+        ("rollback catalog v2", "v1"),
+    ] {
+        let releases = second_bake();
+        let canary = releases.job("canary catalog v3 --share 25%", None);
+        canary.wait_for_stderr(&format!("`trimtab {skip}`"));
+        assert_eq!(releases.weights("catalog"), only("v2"));
+
+        releases.expect(0, skip);
+        canary.expect(0);
+        assert_eq!(
+            releases.weights("catalog"),
+            json!({control: 7_500, "v3": 2_500})
+        );
+    }
+}
+
+#[test]
+fn canary_stops_waiting_at_its_timeout_or_when_the_bake_is_paused() {
+    let releases = second_bake();
+    let error = releases
+        .expect(3, "canary catalog v3 --wait --timeout 5s")
+        .stderr;
+    assert_contains_in_order(&error, &["waiting for a bake", "timed out"]);
+
+    let canary = releases.job("canary catalog v3", None);
+    canary.wait_for_stderr("waiting for a bake");
+    releases.expect(0, "rollout pause catalog v2");
+    assert_contains_in_order(&canary.expect(3).stderr, &["held or paused"]);
+
+    let error = releases.expect(3, "canary catalog v3 --wait").stderr;
+    assert!(!error.contains("waiting for a bake"), "{error}");
+}
+
+#[test]
+fn only_one_of_two_waiting_jobs_deploys() {
+    let releases = second_bake();
+    let _v4 = releases.install("v4", "v4");
+    let jobs = ["v3", "v4"].map(|release| {
+        let job = releases.job(&format!("canary catalog {release}"), None);
+        job.wait_for_stderr("waiting for a bake");
+        job
+    });
+
+    releases.expect(0, "rollout promote catalog v2");
+    let mut codes = jobs.map(|mut job| job.process.wait().code());
+    codes.sort();
+    assert_eq!(codes, [Some(0), Some(3)]);
 }
 
 #[test]
