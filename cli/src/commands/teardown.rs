@@ -44,6 +44,9 @@ weight, or if its replacement has an alarm or didn't pass its latest bake.
 Trimtab can't stop Kubernetes Pods or Eureka instances, so it stops their traffic and prints what
 you need to delete.
 
+--replaced-by also removes withdrawn releases if GROUP is the latest deploy. If the next deploy has
+already started from GROUP, it acts like --old.
+
 If long-lived streams keep the group busy, use --end-streams-after instead of --force. For details,
 see docs/reference/deploys.md.
 

@@ -361,7 +361,9 @@ pub enum TeardownTarget {
     Group(GroupName),
     /// The standby and rolled-back groups, except those that a rollback would send traffic to.
     Old,
-    /// All standby and rolled-back groups, provided that this release receives all traffic.
+    /// All standby and rolled-back groups, provided that this release receives all traffic. If it's
+    /// the latest deploy, this includes the withdrawn groups. If it has become the next deploy's
+    /// whole rollback target, this is the same as `Old`.
     ReplacedBy(GroupName),
 }
 

@@ -253,7 +253,37 @@ fn teardown_selects_standby_and_rolled_back_releases() {
 
     assert_eq!(selected(&world, TeardownTarget::Old), ["bad", "oldest"]);
     let all = TeardownTarget::ReplacedBy(group("live"));
-    assert_eq!(selected(&world, all), ["bad", "oldest", "target"]);
+    assert_eq!(
+        selected(&world, all),
+        ["bad", "oldest", "target", "withdrawn"]
+    );
+}
+
+#[test]
+fn teardown_keeps_a_withdrawn_release_unless_it_names_the_deployed_one() {
+    let mut world = releases();
+    world.shift(switch("b")).unwrap();
+    world.shift(switch("a")).unwrap();
+
+    for target in [TeardownTarget::Old, TeardownTarget::ReplacedBy(group("a"))] {
+        assert!(selected(&world, target).is_empty());
+    }
+}
+
+#[test]
+fn teardown_that_the_next_deploy_overtook_keeps_its_rollback_target() {
+    for next in [canary("next", 2_500), switch("next")] {
+        let names = ["old", "withdrawn", "shipped", "next"];
+        let mut world = World::with(&names.map(|name| (name, 1)));
+        for name in ["withdrawn", "old", "shipped"] {
+            world.shift(switch(name)).unwrap();
+        }
+        world.shift(next).unwrap();
+        world.apply(&bake("next")).unwrap();
+
+        let late = TeardownTarget::ReplacedBy(group("shipped"));
+        assert_eq!(selected(&world, late), ["old"]);
+    }
 }
 
 #[test]

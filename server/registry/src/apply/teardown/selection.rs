@@ -29,7 +29,8 @@ pub(super) fn check_named_group(service: &Service, request: &Teardown) -> Result
     }
 
     let weight = service.weight(group);
-    if matches!(request.target, TeardownTarget::ReplacedBy(_)) && weight < WHOLE {
+    let has_shipped = weight == WHOLE || is_overtaken(service, group);
+    if matches!(request.target, TeardownTarget::ReplacedBy(_)) && !has_shipped {
         let rejection = DeployRejection::NotSwitched {
             service: request.service.clone(),
             group: group.clone(),
@@ -40,6 +41,13 @@ pub(super) fn check_named_group(service: &Service, request: &Teardown) -> Result
     Ok(())
 }
 
+/// Returns whether the next deploy started while `release` had all traffic, and may still need it.
+fn is_overtaken(service: &Service, release: &GroupName) -> bool {
+    service
+        .rollback_weights()
+        .is_some_and(|weights| weights.only() == Some(release))
+}
+
 /// Selects the groups for `target`, given the canary in the service's `live` rollout.
 pub(super) fn select(
     service: &Service,
@@ -47,16 +55,23 @@ pub(super) fn select(
     live: Option<&Canary>,
 ) -> Selection {
     let mut selection = Selection::default();
-    if let TeardownTarget::Group(group) = target {
-        selection.groups.push(group.clone());
-        return selection;
-    }
+    let successor = match target {
+        TeardownTarget::Group(group) => {
+            selection.groups.push(group.clone());
+            return selection;
+        }
+        TeardownTarget::ReplacedBy(group) if !is_overtaken(service, group) => Some(group),
+        TeardownTarget::ReplacedBy(_) | TeardownTarget::Old => None,
+    };
+
+    // After a return, the withdrawn release may be the only good one, until a later deploy ships.
+    let includes_withdrawn = successor.is_some_and(|group| service.is_deployed(group));
 
     for group in service.groups() {
         let name = &group.name;
         let reason = match service.group_state(name) {
             Some(GroupState::Active | GroupState::Remote) => continue,
-            _ if *target == TeardownTarget::Old && service.is_rollback_target(name) => continue,
+            _ if successor.is_none() && service.is_rollback_target(name) => continue,
             _ if live.is_some_and(|canary| canary.group == *name) => continue,
             _ if service.is_in_route(name) => "a rule sends it traffic",
             Some(GroupState::Standby | GroupState::RolledBack | GroupState::Retiring) => {
@@ -64,6 +79,10 @@ pub(super) fn select(
                 continue;
             }
             _ if group.instances == 0 => continue,
+            Some(GroupState::Withdrawn) if includes_withdrawn => {
+                selection.groups.push(name.clone());
+                continue;
+            }
             Some(GroupState::Withdrawn) => "it was withdrawn instead of rolled back",
             _ => "it hasn't been deployed",
         };
