@@ -105,7 +105,7 @@ fn instances<'a>(
 
 #[cfg(test)]
 mod tests {
-    use trimtab_proto::v1::GroupState::{Active, Dark, Remote, Standby};
+    use trimtab_proto::v1::GroupState::{Active, Dark, Remote, Standby, Withdrawn};
     use trimtab_proto::v1::{Group, GroupWeight, Route};
 
     use super::*;
@@ -177,6 +177,11 @@ mod tests {
             imported(&[("v1", Standby, 6), ("v2", Active, 0)]).unwrap(),
             "v1"
         );
+    }
+
+    #[test]
+    fn withdrawn_group_is_never_imported() {
+        assert_eq!(imported(&[("v1", Active, 0), ("v2", Withdrawn, 6)]), None);
     }
 
     #[test]

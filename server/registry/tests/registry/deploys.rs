@@ -227,6 +227,43 @@ fn withdrawn_release_needs_redeploy() {
 }
 
 #[test]
+fn emergency_switch_during_a_bake_needs_no_flag_and_stays_in_effect() {
+    let mut world = releases();
+    world.shift(switch("b")).unwrap();
+    world.apply(&bake("b")).unwrap();
+    world.shift(switch("a")).unwrap();
+
+    let finish = Command::Teardown(Teardown {
+        service: service("s"),
+        target: TeardownTarget::ReplacedBy(group("b")),
+        end_streams_after: Duration::ZERO,
+        expected: None,
+        change: change(),
+    });
+    let [canary_again, _] = gradual_deploys("b");
+    let switch_again = shift(vec![to("s", switch("b"))], change());
+    for job_step in [canary_again, bake("b"), switch_again, finish] {
+        world.rejected(&job_step);
+    }
+
+    world.shift(switch("c")).unwrap();
+    world.rollback().unwrap();
+    assert_eq!(world.weights("s"), "a=10000");
+}
+
+#[test]
+fn new_deploy_never_replaces_a_multi_service_rollout() {
+    let mut world = releases();
+    world.add_instances("t", "a", 4);
+    world.add_instances("t", "b", 4);
+    world.apply(&start(&[("s", "b"), ("t", "b")])).unwrap();
+
+    for deploy in gradual_deploys("c") {
+        assert_eq!(world.rejected(&deploy).kind(), RejectionKind::NotReady);
+    }
+}
+
+#[test]
 fn member_of_a_standing_split_can_be_analyzed_and_rolled_back() {
     for analysis in [bake("b"), start(&[("s", "b")])] {
         let mut world = releases();
