@@ -176,7 +176,6 @@ pub(super) fn recover_deploy(
         }
         recover_idle_group(service, &deploy.release, Standing::Withdrawn, revision);
 
-        // The other instances are still registering, so the current capacity says nothing.
         service.deploy = Some(Deploy {
             release: deploy.release.clone(),
             previous: deploy
@@ -184,7 +183,6 @@ pub(super) fn recover_deploy(
                 .as_ref()
                 .and_then(|weights| weights.without(&deploy.release)),
             bucket_order: report.bucket_order.clone(),
-            capacity_before: report.baseline.unwrap_or_default(),
             started: revision,
             started_at: Timestamp::UNIX_EPOCH,
             is_replaceable: false,

@@ -155,14 +155,6 @@ impl Registry {
             }
         }
 
-        // Record the controls' capacity before the first step reduces their traffic. Later steps
-        // use this value as their baseline.
-        if rollout.phase == Phase::Starting {
-            for canary in &mut rollout.canaries {
-                canary.control_capacity = self.control_capacity(canary);
-            }
-        }
-
         let output = self.commit_plans(at, rollout, plans, change);
         rollout.enter(phase, Finding::default(), change);
         if rollout.is_live() {
@@ -407,11 +399,6 @@ impl Registry {
     /// Returns the output for a command that doesn't change any routes.
     fn unchanged_output(&mut self, at: Position) -> Output<RouteUpdate> {
         self.commit(at, &[], Vec::new(), &Change::default())
-    }
-
-    fn control_capacity(&self, canary: &Canary) -> u64 {
-        let service = self.service(&canary.service);
-        service.map_or(0, |service| service.capacity_of(&canary.controls))
     }
 
     /// Returns a canary's current weight in basis points.

@@ -164,7 +164,6 @@ message!(Canary {
     1 service: String = [string],
     2 group: String = [string],
     3 controls: Vec<String> = [string, repeated],
-    4 control_capacity: u64 = [uint64],
     5 restarts: Vec<Wire<Restart>> = [message, repeated],
     6 baseline_until: u64 = [uint64],
 });

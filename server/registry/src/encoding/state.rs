@@ -220,7 +220,6 @@ message!(Deploy {
     1 release: String = [string],
     2 previous: Option<Wire<Weights>> = [message, optional],
     3 bucket_order: Vec<String> = [string, repeated],
-    4 capacity_before: u64 = [uint64],
     5 started: u64 = [uint64],
     6 started_at: u64 = [uint64],
     7 is_replaceable: bool = [bool],

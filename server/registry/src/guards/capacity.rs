@@ -15,7 +15,7 @@ pub(crate) struct CapacityGuard<'a> {
     service: &'a Service,
     tallies: &'a BTreeMap<GroupName, Tally>,
     /// Estimated capacity needed to serve all of the service's traffic.
-    serving_capacity: u64,
+    pub(super) serving_capacity: u64,
 }
 
 /// The minimum that a group must have ready.
@@ -183,7 +183,7 @@ impl Service {
     /// A scale-down can only be detected when one workload, such as an Argo Rollout, runs every
     /// group. The largest group then indicates the workload's size. With separate workloads, a
     /// deliberate scale-down looks the same as a group losing instances that it still needs.
-    pub(crate) fn adjust_for_scale_down(&self, recorded_capacity: u64) -> u64 {
+    fn adjust_for_scale_down(&self, recorded_capacity: u64) -> u64 {
         let mut workload = None;
         let mut sizes = BTreeMap::<_, u64>::new();
         for instance in self
@@ -223,11 +223,7 @@ impl Service {
         let guard = CapacityGuard::new(self, route, &tallies);
         let shortages = route.weights.iter().filter_map(|(group, weight)| {
             let shortage = guard.shortage(group, weight, MinReady::Proportional)?;
-            let ready = shortage.ready_capacity;
-            let is_too_small = match shortage.needed {
-                Requirement::Capacity { needed, .. } => ready > 0 && ready * 4 < needed * 3,
-                Requirement::Instances(_) => false,
-            };
+            let is_too_small = shortage.ready_capacity > 0 && !shortage.is_within_tolerance();
             is_too_small.then_some(shortage)
         });
         shortages.collect()

@@ -4,7 +4,9 @@ use crate::guards::capacity::{CapacityGuard, MinReady};
 use crate::model::command::{ServiceShift, Target};
 use crate::model::instance::{Capacity, Status};
 use crate::model::name::{GroupName, ServiceName};
-use crate::model::rejection::{DeployRejection, Rejection, Requirement, RolloutRejection, percent};
+use crate::model::rejection::{
+    DeployRejection, Rejection, Requirement, RolloutRejection, percent, tolerated_minimum,
+};
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, SAFE_SHARE_MAX};
 use crate::model::route::{Route, WHOLE};
 use crate::model::service::Service;
@@ -113,18 +115,21 @@ impl Service {
     ///
     /// # Errors
     ///
-    /// Fails if they have no ready capacity, or less than 75% of what they had before the rollout.
+    /// Fails if they have no ready capacity, or less than 75% of what all the traffic needs.
     pub fn check_control(&self, canary: &Canary) -> Result<(), Finding> {
         let ready = self.capacity_of(&canary.controls);
-        let before = self.adjust_for_scale_down(canary.control_capacity);
-        let needed = before - before / 4;
+        let tallies = self.tally();
+        let serving = self.route().map_or(0, |route| {
+            CapacityGuard::new(self, route, &tallies).serving_capacity
+        });
+        let needed = tolerated_minimum(serving);
         if ready > 0 && ready >= needed {
             return Ok(());
         }
 
         let problem = match ready {
             0 => "it has no ready instances".to_owned(),
-            _ => format!("its ready capacity has dropped from {before} to {ready}"),
+            _ => format!("its ready capacity is {ready}, but the traffic needs {serving}"),
         };
         let control = canary.control_names();
         let service = &canary.service;

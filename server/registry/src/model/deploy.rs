@@ -20,8 +20,6 @@ pub struct Deploy {
     pub(crate) previous: Option<Weights>,
     /// The bucket order that goes with `previous`.
     pub(crate) bucket_order: Vec<GroupName>,
-    /// The ready capacity that served all traffic before the deploy, or 0 if it's unknown.
-    pub(crate) capacity_before: u64,
     /// The revision at which the deploy started.
     pub(crate) started: Revision,
     /// When the deploy started.

@@ -22,6 +22,7 @@ use crate::plural::pluralize;
 pub use crate::model::validation_error::Invalid;
 pub use deploy::DeployRejection;
 pub use rollout::RolloutRejection;
+pub(crate) use too_few_ready::tolerated_minimum;
 pub use too_few_ready::{Requirement, TooFewReady};
 
 /// The reason a command was rejected.

@@ -85,8 +85,6 @@ pub struct Canary {
     pub group: GroupName,
     /// The groups that the canary is compared with and rolls back to.
     pub controls: Vec<GroupName>,
-    /// The controls' ready capacity before the first step.
-    pub control_capacity: u64,
     /// Requests before this time count toward the baseline.
     pub baseline_until: Timestamp,
     /// Recent restarts of canary and control instances, oldest first.

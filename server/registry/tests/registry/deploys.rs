@@ -453,3 +453,23 @@ fn adopting_the_reported_route_also_adopts_its_record() {
     restored.rollback().unwrap();
     assert_eq!(restored.groups("s"), "a:ACTIVE b:ROLLED_BACK c:ROLLED_BACK");
 }
+
+#[test]
+fn control_is_too_small_for_automatic_moves_exactly_when_it_is_for_a_rollback() {
+    for (new_instances, stopped, is_too_small) in
+        [(4, 1, false), (4, 2, true), (12, 0, true), (2, 2, false)]
+    {
+        let mut world = World::with(&[("a", 4), ("b", new_instances)]);
+        world
+            .apply(&shift(vec![to("s", switch("b"))], forced()))
+            .unwrap();
+        world.apply(&bake("b")).unwrap();
+        stop(&mut world, &["a-0", "a-1"][..stopped]);
+
+        let service = world.registry.service(&service("s")).unwrap();
+        let before = service.history().find_map(|change| change.before.clone());
+        let shortages = service.rollback_shortages(&before.unwrap());
+        let control = service.check_control(&world.rollout().canaries[0]);
+        assert_eq!([control.is_err(), !shortages.is_empty()], [is_too_small; 2]);
+    }
+}

@@ -163,7 +163,12 @@ fn scaled_down_release_gets_no_more_traffic_than_it_can_take() {
     world.canary = failing(0.15);
 
     assert_eq!(bake(&mut world), "held at 9000");
-    assert!(world.log.rollout().canaries[0].control_capacity > 300);
+    let service = world.log.registry.services().next().unwrap();
+    assert!(
+        service
+            .check_control(&world.log.rollout().canaries[0])
+            .is_err()
+    );
     world.run(7_200);
     assert_eq!(world.stage(), "held at 9000");
 

@@ -172,14 +172,9 @@ impl Registry {
 
         let controls = controls.iter().flat_map(Weights::iter);
         let controls: Vec<_> = controls.map(|(name, _)| name.clone()).collect();
-        let control_capacity = match deploy {
-            Some(deploy) if deploy.capacity_before > 0 => deploy.capacity_before,
-            _ => service.capacity_of(&controls),
-        };
         Ok(Canary {
             service: requested.service.clone(),
             group: group.clone(),
-            control_capacity,
             baseline_until: deploy.map_or(Timestamp::UNIX_EPOCH, |deploy| deploy.started_at),
             controls,
             restarts: Vec::new(),

@@ -299,7 +299,7 @@ impl Registry {
 
     /// Creates a service's canary, using all other weighted groups as its controls.
     fn new_canary(&self, request: &NewCanary, at: Timestamp) -> Result<Canary, Rejection> {
-        let (service, route) = self.service_and_route(&request.service, None)?;
+        let (_, route) = self.service_and_route(&request.service, None)?;
         let weighted = route.weights.iter().map(|(group, _)| group.clone());
         let controls: Vec<_> = weighted.filter(|group| *group != request.group).collect();
         if controls.is_empty() {
@@ -310,7 +310,6 @@ impl Registry {
         Ok(Canary {
             service: request.service.clone(),
             group: request.group.clone(),
-            control_capacity: service.capacity_of(&controls),
             baseline_until: at,
             controls,
             restarts: Vec::new(),

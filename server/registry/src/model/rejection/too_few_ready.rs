@@ -55,20 +55,22 @@ impl TooFewReady {
     /// Returns whether the group has at least 75% of the required capacity.
     pub(crate) fn is_within_tolerance(&self) -> bool {
         match self.needed {
-            Requirement::Capacity { needed, .. } => is_enough(self.ready_capacity, needed),
+            Requirement::Capacity { needed, .. } => {
+                self.ready_capacity >= tolerated_minimum(needed)
+            }
             Requirement::Instances(_) => false,
         }
     }
 
     /// Returns whether the group already serves at least 75% of its new weight.
     pub(crate) fn is_mostly_served(&self, current_weight: u32) -> bool {
-        is_enough(current_weight.into(), self.weight.into())
+        u64::from(current_weight) >= tolerated_minimum(self.weight.into())
     }
 }
 
-/// Returns whether `available` is at least 75% of `needed`, since services run with some headroom.
-fn is_enough(available: u64, needed: u64) -> bool {
-    available >= needed - needed / 4
+/// Returns 75% of `needed`. Services run with some headroom, so only less than that is too small.
+pub(crate) fn tolerated_minimum(needed: u64) -> u64 {
+    needed - needed / 4
 }
 
 impl fmt::Display for TooFewReady {

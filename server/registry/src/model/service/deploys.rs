@@ -72,15 +72,10 @@ impl Service {
             return;
         };
 
-        // While traffic is split, the groups' combined capacity can overstate what the load needs.
-        let serving = self.capacity_of(&route.bucket_order);
-        let capacity_before = self.baseline.map_or(serving, |needed| needed.min(serving));
-
         self.deploy = Some(Deploy {
             release: release.clone(),
             previous: previous.without(release),
             bucket_order: route.bucket_order.clone(),
-            capacity_before,
             started: at,
             started_at: time,
             is_replaceable: route.weights.get(release) == 0,
