@@ -242,7 +242,7 @@ fn tests_listed_for_invariants_exist() {
     let readme = fs::read_to_string(root().join("tests/README.md")).expect("readable");
     let (_, invariants) = readme.split_once("## Invariants").expect("a section");
     let rows: Vec<&str> = invariants.lines().skip(6).collect();
-    assert_eq!(rows.len(), 17, "each invariant has a row");
+    assert_eq!(rows.len(), 18, "each invariant has a row");
     let sources = sources().into_iter().map(fs::read_to_string);
     let sources: Vec<String> = sources.map(|source| source.expect("readable")).collect();
     for row in rows {

@@ -95,7 +95,8 @@ pub struct InstanceExplanation {
     /// When an ejection ends, the count is set to one less than the policy's limit.
     pub consecutive_failures: u32,
     /// A moving average of the fraction of this process's requests that didn't succeed, between 0
-    /// and 1. It includes client errors and redirects, and doesn't decay while the instance is idle.
+    /// and 1. It includes client errors and redirects, and doesn't decay while the instance is
+    /// idle.
     ///
     /// This is `None` before the first request. Those placed by consistent hashing don't count.
     pub error_rate: Option<f64>,

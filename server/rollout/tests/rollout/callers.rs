@@ -352,7 +352,7 @@ fn promotion_only_overrules_the_callers_that_held_the_rollout() {
 
 #[test]
 fn promotion_does_not_overrule_a_caller_that_was_not_named() {
-    let forger = caller("forger", 10.0, [0.0, 0.9]);
+    let forger = caller("forger", 2.0, [0.0, 0.9]);
     let mut fixture = Fixture::new(Plan::default(), &[LOAD_TESTER, BILLING, forger]);
     fixture.assert_held_for("forger");
 
