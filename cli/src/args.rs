@@ -10,6 +10,7 @@ pub(crate) use trimtab_admin::args::{duration, positive_duration};
 use trimtab_admin::change::ChangeOptions;
 use trimtab_client::registry::{DEFAULT_ENDPOINT, Replicas};
 use trimtab_client::{Client, Error};
+use trimtab_proto::v1::DeployDriver;
 use trimtab_tls::Credentials;
 use trimtab_tls::credentials::{GRACE_MAX, TLS_ENV_VAR};
 
@@ -184,6 +185,10 @@ pub(crate) struct RecordArgs {
     /// Preview the change without applying it
     #[arg(long)]
     pub(crate) dry_run: bool,
+
+    /// Record that the replace-fleet script is deploying
+    #[arg(long, hide = true)]
+    replace_fleet: bool,
 }
 
 /// Flags shared by commands that change a service.
@@ -243,6 +248,9 @@ impl RecordArgs {
         options.actor = self.author.actor();
         options.reason = self.author.reason.clone();
         options.dry_run = self.dry_run;
+        if self.replace_fleet {
+            options.driver = DeployDriver::ReplaceFleet;
+        }
         options.request_id = Some(format!("{:032x}", rand::random::<u128>()));
         options
     }

@@ -6,6 +6,7 @@ use trimtab_proto::error_details::{ErrorDetails, Reason};
 use trimtab_registry::notice::Notice;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::{Invalid, Rejection, RejectionKind};
+use trimtab_rollout::status::way_back;
 
 use crate::advice;
 use crate::raft::conf_change::{ChangeError, LeaderTransferError};
@@ -33,7 +34,15 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Status {
     }
 
     let notice = Notice::from(&rejection);
-    let message = advice::text(&notice);
+    let mut message = advice::text(&notice);
+    if let Rejection::RollbackBlocked {
+        driver: Some(driver),
+        ..
+    } = rejection
+    {
+        message += &format!(". {}", way_back(driver));
+    }
+
     let reason = match rejection.kind() {
         RejectionKind::Invalid => return Status::invalid_argument(message),
         RejectionKind::NotFound => return Status::not_found(message),

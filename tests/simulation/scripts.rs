@@ -300,6 +300,7 @@ impl Script {
             request_id: RequestId::parse(&id).expect("short"),
             force: rng.per_mille(700),
             redeploy: rng.per_mille(600),
+            driver: None,
             started: Some(Revision(self.newest)),
         }
     }

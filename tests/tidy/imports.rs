@@ -63,6 +63,7 @@ const REGISTRY: &[&[&str]] = &[
     &["model::address"],
     &["model::text"],
     &[
+        "model::driver",
         "model::group_state",
         "model::limits",
         "model::notice",

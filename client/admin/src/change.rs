@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use trimtab_client::Error;
 use trimtab_client::policy::Policy;
-use trimtab_proto::v1::{GetRouteResponse, Rule};
+use trimtab_proto::v1::{DeployDriver, GetRouteResponse, Rule};
 
 /// The sum of a route's weights (100%), in basis points.
 pub const TOTAL_BASIS_POINTS: u32 = 10_000;
@@ -24,6 +24,8 @@ pub struct ChangeOptions {
     pub force: bool,
     /// Deploy a standby, withdrawn or rolled-back group again. Not implied by `force`.
     pub redeploy: bool,
+    /// The tool that is deploying, so that advice on going back fits it.
+    pub driver: DeployDriver,
     /// An idempotency key of at most 64 bytes, randomly generated for each call by default.
     ///
     /// A change retried with the same ID is applied only once. Reusing an ID for a different change

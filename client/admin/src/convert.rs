@@ -20,6 +20,7 @@ pub(crate) fn options_to_wire(options: &ChangeOptions, revision: u64) -> wire::C
         dry_run: options.dry_run,
         force: options.force,
         redeploy: options.redeploy,
+        driver: options.driver.into(),
         request_id: options.request_id.clone().unwrap_or_else(random_id),
         started_at_revision: Some(revision),
     }

@@ -2502,6 +2502,8 @@ pub struct RolloutPlan {
     pub queries: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "16")]
     pub is_bake: bool,
+    #[prost(bool, tag = "19")]
+    pub is_revert: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(serde::Deserialize)]
@@ -2926,6 +2928,9 @@ pub struct ChangeOptions {
     pub started_at_revision: ::core::option::Option<u64>,
     #[prost(bool, tag = "7")]
     pub redeploy: bool,
+    #[prost(enumeration = "DeployDriver", tag = "8")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::DeployDriver, _, _>")]
+    pub driver: i32,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3516,6 +3521,8 @@ pub struct InstanceDetail {
     #[prost(message, optional, tag = "9")]
     #[serde(serialize_with = "crate::json::timestamp")]
     pub not_ready_since: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(uint64, tag = "10")]
+    pub successes: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3563,6 +3570,38 @@ pub struct Laggard {
     pub kind: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "7")]
     pub profile: ::core::option::Option<CallerProfile>,
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DeployDriver {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    Argo = 1,
+    ReplaceFleet = 2,
+}
+impl DeployDriver {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DEPLOY_DRIVER_UNSPECIFIED",
+            Self::Argo => "DEPLOY_DRIVER_ARGO",
+            Self::ReplaceFleet => "DEPLOY_DRIVER_REPLACE_FLEET",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DEPLOY_DRIVER_UNSPECIFIED" => Some(Self::Unspecified),
+            "DEPLOY_DRIVER_ARGO" => Some(Self::Argo),
+            "DEPLOY_DRIVER_REPLACE_FLEET" => Some(Self::ReplaceFleet),
+            _ => None,
+        }
+    }
 }
 #[derive(serde::Serialize)]
 #[serde(rename_all = "snake_case")]

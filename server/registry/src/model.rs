@@ -10,6 +10,7 @@ pub mod command;
 pub mod deploy;
 pub mod destination;
 pub mod drain;
+mod driver;
 pub mod event;
 pub mod group;
 mod group_state;

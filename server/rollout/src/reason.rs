@@ -50,6 +50,7 @@ pub enum Clause {
     ControlWasWorse,
     ControlIsIdle,
     ReportOnly,
+    FleetTooSmall,
     /// The reason for an earlier move, from the checkpoint.
     Stored(RolloutFinding),
     /// Preformatted text from the registry or a stored verdict.

@@ -28,7 +28,7 @@ pub use self::condition::is_tolerated;
 pub use self::next_move::time_until_teardown;
 pub use self::overload::{ErrorRates, Overload};
 pub use self::reasons::explain;
-pub use self::rollback::{RollbackAdvice, control_problem, rollback_advice};
+pub use self::rollback::{RollbackAdvice, control_problem, rollback_advice, way_back};
 use crate::messages::truncated_list;
 
 /// The facts that a status is derived from.

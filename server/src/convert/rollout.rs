@@ -104,6 +104,7 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
     let thresholds = wire.thresholds.into_iter().map(parse_threshold);
     let plan = Plan {
         is_bake: wire.is_bake,
+        is_revert: wire.is_revert,
         steps,
         step_seconds: parse_seconds("step_time", wire.step_time)?.unwrap_or(default.step_seconds),
         bake_seconds: parse_seconds("bake", wire.bake)?.unwrap_or(default.bake_seconds),
@@ -166,6 +167,7 @@ fn check_bake(wire: &v1::RolloutPlan) -> Result<(), Invalid> {
         ("pause_for_checks", wire.pause_for_checks),
         ("if_held", wire.if_held() == v1::IfHeld::Rollback),
         ("teardown_after", wire.teardown_after.is_some()),
+        ("is_revert", wire.is_revert),
     ];
     match options.into_iter().find(|(_, is_set)| *is_set) {
         Some((field, _)) => Err(Invalid::new(
@@ -223,6 +225,7 @@ pub(crate) fn rollout_plan(plan: &Plan) -> v1::RolloutPlan {
         check_timeout: Some(time(plan.check_timeout_seconds)),
         teardown_after: plan.teardown_after_seconds.map(time),
         is_bake: plan.is_bake,
+        is_revert: plan.is_revert,
     }
 }
 

@@ -8,7 +8,7 @@ use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Forget, KnownRoute, Rollback, RollbackTarget, ServiceShift,
     Share, Shift, Target, Teardown, TeardownTarget, Undo,
 };
-use trimtab_registry::deploy::KnownDeploy;
+use trimtab_registry::deploy::{Driver, KnownDeploy};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::history::{ChangeKind, Provenance, RouteChange};
 use trimtab_registry::limits::GROUPS_MAX;
@@ -219,6 +219,11 @@ pub(super) fn parse_change_options(
             .map_err(|invalid| invalid.at("options.request_id"))?,
         force: options.force,
         redeploy: options.redeploy,
+        driver: match options.driver() {
+            v1::DeployDriver::Unspecified => None,
+            v1::DeployDriver::Argo => Some(Driver::Argo),
+            v1::DeployDriver::ReplaceFleet => Some(Driver::ReplaceFleet),
+        },
         started: revision(options.started_at_revision),
     })
 }

@@ -188,6 +188,7 @@ pub(super) fn recover_deploy(
             is_replaceable: false,
             analysis: Analysis::NotStarted,
             returned_from: None,
+            driver: None,
         });
     }
 

@@ -21,14 +21,9 @@ use crate::model::rejection::{Rejection, RollbackBlocked, TooFewReady, percent};
 use crate::model::revision::Revision;
 use crate::model::route::{Route, format_weights};
 use crate::model::service::{NewRoute, Service};
-use crate::model::source::Origin;
 
 /// Maximum number of releases to suggest in a rejection.
 const CHOICES_MAX: usize = 10;
-
-/// Reverting only the latest commit could restore a release that was rolled back.
-const ARGO_REVERT: &str =
-    "revert to the last good release's commit and run Argo's `promote --full`";
 
 /// Whether a rollback is subject to the guards that `force` overrides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,23 +157,7 @@ pub(crate) fn plan(
     if fails_over(service, route, rolled_back) {
         planned.warnings.push(failover_warning(service, route));
     }
-    if let Some(origin) = argo_rollout(service) {
-        let warning = format!(
-            "if {origin} is already Healthy, the sync controller will undo this. In that case, \
-             {ARGO_REVERT}"
-        );
-        planned.warnings.push(warning.into());
-    }
     Ok(planned)
-}
-
-/// Returns the Argo Rollout that runs the instances with traffic, if there is one.
-fn argo_rollout(service: &Service) -> Option<&Origin> {
-    service
-        .instances()
-        .filter(|instance| service.weight(instance.group()) > 0)
-        .filter_map(|instance| instance.origin())
-        .find(|origin| origin.workload.is_argo_rollout())
 }
 
 /// Plans a route in which a group has no weight or rules.
@@ -340,7 +319,7 @@ fn needs_name(service: &Service, current: &Route, deployed: &GroupName) -> Rejec
         service: service.name().clone(),
         deployed: deployed.clone(),
     };
-    Rejection::RollbackBlocked { cause, choices }
+    cause.with_choices(choices)
 }
 
 /// Builds the rejection for a blocked rollback, with the safe alternatives.
@@ -365,15 +344,17 @@ fn blocked(service: &Service, cause: RollbackBlocked) -> Rejection {
         if let Some(weights) = service.rollback_weights() {
             let purpose = format!("To go back to {}", format_weights(&weights));
             choices.push(step(purpose, Verb::Rollback).target(deployed));
-            return Rejection::RollbackBlocked { cause, choices };
+            return cause.with_choices(choices);
         }
     }
 
-    // The sync controller would undo a switch away from Argo's stable release.
-    if let Some(origin) = argo_rollout(service) {
-        let purpose = format!("To roll back {origin}, {ARGO_REVERT}. To check progress");
-        choices.push(step(purpose, Verb::Status));
-        return Rejection::RollbackBlocked { cause, choices };
+    // A driver manages the instances, so starting some or switching would only get in its way.
+    if let Some(driver) = service.driver() {
+        return Rejection::RollbackBlocked {
+            cause,
+            choices,
+            driver: Some(driver),
+        };
     }
 
     // Only standby releases are known to have worked.
@@ -402,9 +383,13 @@ fn blocked(service: &Service, cause: RollbackBlocked) -> Rejection {
             let purpose = format!("Afterward, so that no rollback can return to {group}");
             choices.push(step(purpose, Verb::Teardown).target(group));
         }
+        RollbackBlocked::NoneReady { .. } => {
+            let purpose = "Start some and try again. To see the releases";
+            choices.push(step(purpose.into(), Verb::Status));
+        }
         _ => choices.push(step("To see the releases".into(), Verb::Status)),
     }
-    Rejection::RollbackBlocked { cause, choices }
+    cause.with_choices(choices)
 }
 
 /// Returns whether any weighted group has a SUSPECT instance.

@@ -65,8 +65,9 @@ impl Registry {
     /// If this check were more lenient, the leader would keep proposing a step that always gets
     /// rejected, and never report why.
     fn check_weights(&self, rollout: &Rollout, step: u32) -> Result<(), Rejection> {
+        let change = rollout.checked_change(step, &Change::default());
         for canary in &rollout.canaries {
-            self.plan_share(canary, rollout.plan.share(step), &Change::default())
+            self.plan_share(canary, rollout.plan.share(step), &change)
                 .map_err(without_min_ready)?;
         }
         Ok(())
@@ -123,9 +124,9 @@ impl Registry {
             };
 
             let is_running = |name| {
-                service
-                    .group(name)
-                    .is_some_and(|group| group.instances > 0 && !group.retiring)
+                service.group(name).is_some_and(|group| {
+                    group.instances > 0 && !group.retiring && group.rolled_back_by.is_none()
+                })
             };
             let newest = self.rollouts.for_service(&canary.service).next();
             canary.controls.iter().all(is_running)
@@ -162,8 +163,24 @@ impl Registry {
         } else {
             rollout.has_shipped = true;
             rollout.awaits_teardown = rollout.plan.teardown_after_seconds.is_some();
+            if rollout.plan.is_revert {
+                self.mark_reverted(rollout, &output.outcome);
+            }
         }
         Ok(output)
+    }
+
+    /// Marks the controls of a revert that has just completed as rolled back.
+    fn mark_reverted(&mut self, rollout: &Rollout, update: &RouteUpdate) {
+        for change in &update.changes {
+            let canary = rollout.canary(&change.service);
+            for name in canary.iter().flat_map(|canary| &canary.controls) {
+                let service = self.service_mut(&change.service);
+                if let Some(group) = service.and_then(|service| service.groups.get_mut(name)) {
+                    group.rolled_back_by = Some(Arc::clone(change));
+                }
+            }
+        }
     }
 
     /// Atomically rolls back every canary.
@@ -274,6 +291,7 @@ impl Registry {
             return;
         };
 
+        deploy.driver = rollout.driver.or(deploy.driver);
         deploy.is_replaceable &= rollout.canaries.len() == 1;
         deploy.analysis = match (rollout.state(), rollout.finding.cause) {
             _ if rollout.is_live() => Analysis::Live,
@@ -405,6 +423,17 @@ impl Registry {
     pub fn canary_weight(&self, canary: &Canary) -> u32 {
         let service = self.service(&canary.service);
         service.map_or(0, |service| service.weight(&canary.group))
+    }
+}
+
+impl Rollout {
+    /// Returns the change for moving to `step` after [`Registry::check_capacity`] has passed. For a
+    /// revert, that check replaces the stricter one that a shift makes.
+    fn checked_change(&self, step: u32, change: &Change) -> Change {
+        Change {
+            force: change.force || (self.plan.is_revert && Some(step) > self.step()),
+            ..change.clone()
+        }
     }
 }
 

@@ -116,6 +116,7 @@ impl Registry {
         let mut plans = Vec::with_capacity(names.len());
         for target in &request.targets {
             let (service, current) = self.service_and_route(&target.service, target.expected)?;
+            self.check_rollback_in_revert(target)?;
             let mode = RollbackMode::requested_by(change);
             let plan = match self.targeted_canary(target) {
                 Some(canary) => self.plan_roll_back(canary, mode)?,
@@ -214,6 +215,9 @@ impl Registry {
             }
 
             service.track_deploy(&new, &plan.deployed, at.revision(), change.at);
+            if let Some(deploy) = &mut service.deploy {
+                deploy.driver = change.driver.or(deploy.driver);
+            }
 
             // After a snapshot restore, a service accepts reported routes while `known_route` is
             // set. `set_route` clears it, on the assumption that the operator has chosen a route. A

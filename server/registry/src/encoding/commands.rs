@@ -140,6 +140,7 @@ message!(Change {
     5 force: bool = [bool],
     6 started: Option<u64> = [uint64, optional],
     7 redeploy: bool = [bool],
+    8 driver: Option<u32> = [uint32, optional],
 });
 
 message!(Shift {

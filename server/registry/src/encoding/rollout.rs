@@ -91,6 +91,7 @@ message!(Rollout {
     17 step_started_at: u64 = [uint64],
     18 notifications: Vec<Wire<Notification>> = [message, repeated],
     19 checkpoint: Bytes = [bytes = "bytes"],
+    20 driver: Option<u32> = [uint32, optional],
 });
 
 oneof!(Phase {
@@ -195,6 +196,7 @@ message!(Plan {
     16 is_bake: bool = [bool],
     17 thresholds: Vec<Wire<SignalThreshold>> = [message, repeated],
     18 ignore: Vec<Wire<IgnoreRule>> = [message, repeated],
+    19 is_revert: bool = [bool],
 });
 
 message!(SignalThreshold {

@@ -13,7 +13,7 @@ use crate::encoding::snapshot::Snapshot;
 use crate::encoding::stored_service::{StoredInstance, StoredService};
 use crate::model::cluster_changes::{ClusterChange, ClusterRequest, ClusterState, Subject};
 use crate::model::command::{Adjustment, Target, TeardownTarget, Undo};
-use crate::model::deploy::{Analysis, Deploy};
+use crate::model::deploy::{Analysis, Deploy, Driver};
 use crate::model::drain::Drain;
 use crate::model::group::{Group, Standing};
 use crate::model::history::{ChangeKind, Provenance, RouteChange};
@@ -225,6 +225,12 @@ message!(Deploy {
     7 is_replaceable: bool = [bool],
     8 analysis: u32 = [uint32],
     9 returned_from: Option<u64> = [uint64, optional],
+    10 driver: Option<u32> = [uint32, optional],
+});
+
+enumeration!(Driver {
+    0 Argo,
+    1 ReplaceFleet,
 });
 
 enumeration!(Analysis {

@@ -1,11 +1,14 @@
 //! Protects live rollouts from conflicting changes, and checks capacity before each step.
 
 use crate::guards::capacity::{CapacityGuard, MinReady};
-use crate::model::command::{ServiceShift, Target};
+use crate::model::command::{RollbackTarget, ServiceShift, Target, Undo};
+use crate::model::deploy::Driver;
 use crate::model::instance::{Capacity, Status};
 use crate::model::name::{GroupName, ServiceName};
+use crate::model::notice::{NextStep, Verb};
 use crate::model::rejection::{
-    DeployRejection, Rejection, Requirement, RolloutRejection, percent, tolerated_minimum,
+    DeployRejection, Rejection, Requirement, RollbackBlocked, RolloutRejection, TooFewReady,
+    percent, tolerated_minimum,
 };
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, SAFE_SHARE_MAX};
 use crate::model::route::{Route, WHOLE};
@@ -16,6 +19,17 @@ impl Registry {
     /// Returns the canary in a service's live rollout, if any.
     pub fn live_canary(&self, service: &ServiceName) -> Option<&Canary> {
         self.rollouts.live(service)?.canary(service)
+    }
+
+    /// Returns whether `replace-fleet` has taken so many of a control's machines that only the
+    /// script can go back. Unlike an autoscaler, nothing would restore them as the load returns.
+    pub fn is_fleet_too_small(&self, rollout: &Rollout) -> bool {
+        rollout.canaries.iter().any(|canary| {
+            self.service(&canary.service).is_some_and(|service| {
+                service.driver() == Some(Driver::ReplaceFleet)
+                    && service.check_control(canary).is_err()
+            })
+        })
     }
 
     /// Rejects manual weight changes during a rollout.
@@ -36,6 +50,34 @@ impl Registry {
             (Some(canary), Target::SwitchTo(group)) if *group != canary.group => Ok(()),
             (Some(canary), _) => Err(live_rollout_rejection(canary)),
         }
+    }
+
+    /// Rejects a rollback during a revert, unless it names the release that is coming back.
+    ///
+    /// The operator most likely wants what the revert is already doing, and undoing the latest
+    /// deploy would do the opposite.
+    pub(crate) fn check_rollback_in_revert(
+        &self,
+        request: &RollbackTarget,
+    ) -> Result<(), Rejection> {
+        let name = &request.service;
+        let revert = self.rollouts.live(name).filter(|live| live.plan.is_revert);
+        let Some(canary) = revert.and_then(|revert| revert.canary(name)) else {
+            return Ok(());
+        };
+        match &request.undo {
+            Undo::Group(None) => {}
+            Undo::Group(Some(group)) if canary.controls.contains(group) => {}
+            Undo::Group(Some(_)) | Undo::Since(_) => return Ok(()),
+        }
+
+        let cause = RollbackBlocked::Reverting {
+            service: name.clone(),
+            from: canary.controls.clone(),
+            to: canary.group.clone(),
+        };
+        let status = NextStep::new("To check on it", Verb::RolloutStatus).service(name);
+        Err(cause.with_choices(vec![status]))
     }
 
     /// Rejects restoring an earlier route that would send more traffic to the canary.
@@ -88,6 +130,11 @@ impl Registry {
             let Some(service) = self.service(&canary.service) else {
                 continue;
             };
+
+            if rollout.plan.is_revert {
+                service.check_revert(canary, share)?;
+                continue;
+            }
 
             // Skip the checks on the controls when the canary is regaining traffic after a step
             // back, because that only reduces their load.
@@ -210,19 +257,42 @@ impl Service {
 
     /// Checks that a canary has enough ready capacity for `share` basis points.
     fn check_canary(&self, canary: &Canary, share: u32) -> Result<(), Finding> {
-        let tallies = self.tally();
-        let shortage = self.route().and_then(|route| {
-            let guard = CapacityGuard::new(self, route, &tallies);
-            guard.shortage(&canary.group, share, MinReady::Proportional)
-        });
-        if let Some(shortage) = shortage {
-            let needed = match shortage.needed {
-                Requirement::Capacity { needed, .. } => needed,
-                Requirement::Instances(_) => 1,
-            };
-            return Err(self.canary_too_small(canary, &shortage.to_string(), needed));
+        match self.canary_shortage(canary, share) {
+            Some(shortage) => Err(self.explain_shortage(canary, &shortage)),
+            None => Ok(()),
         }
-        Ok(())
+    }
+
+    /// Like [`Self::check_canary`], but tolerates the same shortages as a rollback.
+    ///
+    /// The first step only needs a ready instance. Whether a shortage is better than the current
+    /// error rate is up to whoever starts the revert, because load isn't replicated.
+    fn check_revert(&self, canary: &Canary, share: u32) -> Result<(), Finding> {
+        let Some(shortage) = self.canary_shortage(canary, share) else {
+            return Ok(());
+        };
+
+        let weight = self.weight(&canary.group);
+        let is_tolerated =
+            weight == 0 || shortage.is_within_tolerance() || shortage.is_mostly_served(weight);
+        if shortage.ready > 0 && is_tolerated {
+            return Ok(());
+        }
+        Err(self.explain_shortage(canary, &shortage))
+    }
+
+    fn canary_shortage(&self, canary: &Canary, share: u32) -> Option<TooFewReady> {
+        let tallies = self.tally();
+        let guard = CapacityGuard::new(self, self.route()?, &tallies);
+        guard.shortage(&canary.group, share, MinReady::Proportional)
+    }
+
+    fn explain_shortage(&self, canary: &Canary, shortage: &TooFewReady) -> Finding {
+        let needed = match shortage.needed {
+            Requirement::Capacity { needed, .. } => needed,
+            Requirement::Instances(_) => 1,
+        };
+        self.canary_too_small(canary, &shortage.to_string(), needed)
     }
 
     /// Builds the finding for a canary whose ready capacity is below `needed`.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use prost::bytes::Bytes;
 
-use crate::model::deploy::KnownDeploy;
+use crate::model::deploy::{Driver, KnownDeploy};
 use crate::model::history::Provenance;
 use crate::model::instance::{DeclaredStatus, InstanceSpec, LeaseKey, Ttl};
 use crate::model::name::{GroupName, InstanceId, ServiceName};
@@ -245,6 +245,8 @@ pub struct Change {
     pub force: bool,
     /// Whether to deploy a standby, withdrawn or rolled-back group again. Not implied by `force`.
     pub redeploy: bool,
+    /// The tool that is deploying, which is added to the deploy record.
+    pub driver: Option<Driver>,
     /// The registry's revision before the client's first attempt. The change is rejected if a
     /// conflicting request for the same route or instance has been applied since then. `None` skips
     /// the check.

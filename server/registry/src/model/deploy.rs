@@ -7,6 +7,8 @@ use crate::model::revision::Revision;
 use crate::model::route::Weights;
 use crate::model::timestamp::Timestamp;
 
+pub use crate::model::driver::Driver;
+
 /// A service's latest deploy.
 ///
 /// The record stays until the next deploy overwrites it or its release is removed, even after a
@@ -30,6 +32,8 @@ pub struct Deploy {
     pub analysis: Analysis,
     /// The route revision that the latest return replaced, if there has been one since the deploy.
     pub(crate) returned_from: Option<Revision>,
+    /// See [`Service::driver`](crate::service::Service::driver).
+    pub(crate) driver: Option<Driver>,
 }
 
 /// What canary analysis has concluded about a deploy.

@@ -12,6 +12,7 @@ use std::fmt;
 
 use thiserror::Error;
 
+use crate::model::driver::Driver;
 use crate::model::name::{GroupName, InstanceId, ServiceName};
 use crate::model::notice::{NextStep, Verb};
 use crate::model::revision::Revision;
@@ -153,6 +154,8 @@ pub enum Rejection {
         cause: RollbackBlocked,
         /// Alternatives to suggest to the operator.
         choices: Vec<NextStep>,
+        /// The deploy's driver, if going back is up to it.
+        driver: Option<Driver>,
     },
 
     /// The requested revision is not in the history.
@@ -478,6 +481,16 @@ pub enum RollbackBlocked {
         /// The deployed release.
         deployed: GroupName,
     },
+    /// A revert is in progress.
+    #[error("{service} is already going back from {} to {to}", format_groups(.from))]
+    Reverting {
+        /// The service name.
+        service: ServiceName,
+        /// The releases being reverted.
+        from: Vec<GroupName>,
+        /// The release that is coming back.
+        to: GroupName,
+    },
     /// Every release that the deploy replaced has been torn down or rolled back.
     #[error("cannot roll back {service} {group}: the releases that it replaced are gone")]
     GroupsGone {
@@ -488,7 +501,7 @@ pub enum RollbackBlocked {
     },
     /// The earlier route has no ready instance.
     #[error(
-        "cannot roll {service} back to {}: no instances are ready, so start some first",
+        "cannot roll {service} back to {}: no instances are ready",
         format_groups(.groups)
     )]
     NoneReady {
@@ -497,6 +510,16 @@ pub enum RollbackBlocked {
         /// The groups in the earlier route.
         groups: Vec<GroupName>,
     },
+}
+
+impl RollbackBlocked {
+    pub(crate) fn with_choices(self, choices: Vec<NextStep>) -> Rejection {
+        Rejection::RollbackBlocked {
+            cause: self,
+            choices,
+            driver: None,
+        }
+    }
 }
 
 /// A resource that a command refers to but that doesn't exist.

@@ -14,6 +14,7 @@ use std::fmt;
 
 use prost::bytes::Bytes;
 
+use crate::model::driver::Driver;
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::revision::Revision;
 use crate::model::route::WHOLE;
@@ -46,6 +47,8 @@ pub struct Rollout {
     pub author: Author,
     /// The reason given for starting the rollout.
     pub reason: Reason,
+    /// The tool that started the rollout, for the deploy record.
+    pub driver: Option<Driver>,
     /// When the rollout started.
     pub started_at: Timestamp,
     /// When the state or step last changed.
@@ -259,7 +262,8 @@ impl Rollout {
 
     /// Returns the index of the next step, which may be past the end of the plan.
     pub fn next_step(&self) -> u32 {
-        self.step().map_or(0, |step| step.saturating_add(1))
+        self.step()
+            .map_or(self.plan.first_step(), |step| step.saturating_add(1))
     }
 
     /// Returns the next [rung](Plan::is_rung) down, or `None` if the rollout can't go any lower.

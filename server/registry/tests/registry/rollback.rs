@@ -17,7 +17,7 @@ fn undo_group(name: &str) -> Undo {
 /// Extracts why a rollback was blocked and the suggested next steps.
 pub(crate) fn rollback_blocked(rejection: Rejection) -> (RollbackBlocked, Vec<String>) {
     match rejection {
-        Rejection::RollbackBlocked { cause, choices } => {
+        Rejection::RollbackBlocked { cause, choices, .. } => {
             (cause, choices.iter().map(describe_step).collect())
         }
         other => panic!("{other}"),
@@ -245,7 +245,10 @@ fn restoring_a_route_without_ready_instances_requires_force() {
             matches!(cause, RollbackBlocked::NoneReady { .. }),
             "{cause}"
         );
-        assert_eq!(choices, ["To see the releases: Status s "]);
+        assert_eq!(
+            choices,
+            ["Start some and try again. To see the releases: Status s "]
+        );
     }
     let routed = world.routed(&rollback_all(&["s"], Undo::Group(None), forced()));
     let warnings = routed.unwrap().warnings;
@@ -264,7 +267,10 @@ fn first_release_cannot_be_rolled_back() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     for undo in [Undo::Group(None), undo_group("v1")] {
         let (_, choices) = rollback_blocked(world.rejected(&rollback("s", undo)));
-        assert_eq!(choices, ["To see the releases: Status s "]);
+        assert_eq!(
+            choices,
+            ["Start some and try again. To see the releases: Status s "]
+        );
     }
     let unknown = world.rejected(&rollback("s", undo_group("v9")));
     assert_eq!(

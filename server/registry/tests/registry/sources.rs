@@ -129,49 +129,6 @@ impl World {
 }
 
 #[test]
-fn rollback_of_an_argo_rollout_warns_that_it_may_be_undone() {
-    let pod = |group_name, id| SyncedInstance {
-        workload: "rollout/cart".parse().unwrap(),
-        ..ready(group_name, id)
-    };
-    let mut world = World::default();
-    world.sync(vec![pod("v1", "a")]);
-    world.sync(vec![pod("v1", "a"), pod("v2", "b")]);
-    world.shift(switch("v2")).unwrap();
-
-    let warnings = world.rollback().unwrap().warnings;
-    assert!(
-        warnings[0]
-            .text
-            .contains("the sync controller will undo this"),
-        "{warnings:?}"
-    );
-}
-
-#[test]
-fn blocked_rollback_of_an_argo_rollout_suggests_a_revert() {
-    let pod = |group_name, id| SyncedInstance {
-        workload: "rollout/cart".parse().unwrap(),
-        ..ready(group_name, id)
-    };
-    let mut world = World::default();
-    world.sync(vec![pod("v1", "a")]);
-    world.sync(vec![pod("v1", "a"), pod("v2", "b")]);
-    world.shift(switch("v2")).unwrap();
-    world.apply(&teardown("s", "v1", change())).unwrap();
-
-    let Err(Rejection::RollbackBlocked { choices, .. }) = world.rollback() else {
-        panic!("the rollback should be blocked");
-    };
-    let expected = "To roll back rollout/cart in a/shop, revert to the last good release's commit \
-                    and run Argo's `promote --full`. To check progress: Status s ";
-    assert_eq!(
-        Vec::from_iter(choices.iter().map(describe_step)),
-        [expected]
-    );
-}
-
-#[test]
 fn only_the_difference_is_written_and_an_equal_set_changes_nothing() {
     let mut world = World::default();
     let pods = vec![ready("v1", "a"), ready("v1", "b"), ready("v1", "c")];

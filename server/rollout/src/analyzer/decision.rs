@@ -213,6 +213,7 @@ impl Analyzer {
             incidents: &self.incidents,
             has_baseline: self.has_baseline(),
             has_control_capacity,
+            is_fleet_too_small: registry.is_fleet_too_small(rollout),
             blocker: &blocker,
         };
         let (action, reason) = moves::decide(&inputs);

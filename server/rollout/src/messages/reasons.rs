@@ -114,6 +114,7 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> Vec<String> {
         ),
         Clause::ControlWasWorse => "the control was worse during an earlier step back".into(),
         Clause::ReportOnly => "--report-only is set".into(),
+        Clause::FleetTooSmall => "the old release has too few machines left".into(),
         Clause::Text(text) => text.clone(),
     };
     vec![sentence]

@@ -58,6 +58,8 @@ pub(crate) struct Inputs<'a> {
     pub(crate) has_baseline: bool,
     /// Whether the controls have enough capacity for all traffic.
     pub(crate) has_control_capacity: bool,
+    /// Whether `replace-fleet` has stopped too much of a control for traffic to move back.
+    pub(crate) is_fleet_too_small: bool,
     /// Returns the reason the registry would reject an action, if any.
     pub(crate) blocker: &'a dyn Fn(Action) -> Option<Reason>,
 }

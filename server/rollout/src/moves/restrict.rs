@@ -61,6 +61,9 @@ pub(super) fn restrict(
     if plan.report_only {
         return reject(Action::Hold, reason, vec![Clause::ReportOnly]);
     }
+    if inputs.is_fleet_too_small {
+        return reject(Action::Hold, reason, vec![Clause::FleetTooSmall]);
+    }
     if let Some(blocker) = (inputs.blocker)(action) {
         return reject(action_if_unsafe, reason, blocker.clauses);
     }

@@ -182,8 +182,8 @@ impl Situation<'_> {
                     suggestions.push("If neither release will do, roll out a fixed one", None);
                 }
             }
-            RollbackAdvice::TooSmall(warning, shift) => {
-                suggestions.push(warning, None);
+            RollbackAdvice::Instead(advice, shift) => {
+                suggestions.push(advice, None);
                 suggestions.list.extend(shift.filter(|_| may_be_needed));
             }
             // While the old release has weight, a live rollout's remedies already say this.

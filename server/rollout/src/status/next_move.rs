@@ -170,6 +170,7 @@ impl Situation<'_> {
     fn paused(&self, rollout: &Rollout) -> NextMove {
         let mut description = format!("The {} won't advance until it's resumed", rollout.noun());
         let can_roll_back = !rollout.plan.report_only
+            && !self.registry.is_fleet_too_small(rollout)
             && self.worse_serving_control().is_none()
             && self.registry.check_roll_back(rollout).is_ok();
         if can_roll_back {

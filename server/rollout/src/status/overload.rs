@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 
 use trimtab_proto::v1::{Action, DescribeResponse, ServiceTotals, SuggestedAction};
 use trimtab_registry::command::{Change, Command, ServiceShift, Shift, Target};
+use trimtab_registry::deploy::Driver;
 use trimtab_registry::history::RouteChange;
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::rejection::{TooFewReady, percent};
 use trimtab_registry::route::{BasisPoints, WHOLE};
 use trimtab_registry::state::Registry;
+
+use super::way_back;
 
 /// The current error rate of each service that has enough traffic to tell.
 #[derive(Clone, Debug, Default)]
@@ -41,6 +44,7 @@ pub struct Overload {
     /// The fraction of all requests that the rollback would add beyond the releases' capacity.
     excess: f64,
     error_rate: Option<f64>,
+    driver: Option<Driver>,
 }
 
 impl Overload {
@@ -81,6 +85,7 @@ impl Overload {
             shortage: shortages.into_iter().next()?,
             excess: f64::from(excess) / f64::from(WHOLE),
             error_rate: rates.0.get(change.service.as_str()).copied(),
+            driver: service.driver(),
         })
     }
 
@@ -95,7 +100,12 @@ impl Overload {
         self.error_rate.is_some_and(|rate| rate >= 1.0)
     }
 
-    /// Says what's wrong, and to scale up.
+    /// Returns whether the release can only grow by taking machines from the new one.
+    pub(super) fn has_fixed_fleet(&self) -> bool {
+        self.driver == Some(Driver::ReplaceFleet)
+    }
+
+    /// Says what's wrong, and how to give the release more capacity.
     pub fn warning(&self) -> String {
         let TooFewReady {
             service,
@@ -103,6 +113,14 @@ impl Overload {
             ready,
             ..
         } = &self.shortage;
+        if self.has_fixed_fleet() {
+            return format!(
+                "{service} {group} has too few machines left for a rollback (ready instances: \
+                 {ready}). {}",
+                way_back(Driver::ReplaceFleet)
+            );
+        }
+
         let risk = match self.error_rate {
             Some(rate) if self.needs_force() => format!(
                 "about {:.0}% of requests could fail, compared with {:.0}% now",
@@ -122,7 +140,7 @@ impl Overload {
         let TooFewReady { service, group, .. } = &self.shortage;
         let current = &registry.service(service)?.route()?.weights;
         let share = self.shortage.weight_that_fits()? / 100 * 100;
-        if share <= current.get(group) {
+        if share <= current.get(group) || self.has_fixed_fleet() {
             return None;
         }
 

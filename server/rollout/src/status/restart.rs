@@ -24,6 +24,11 @@ pub(super) fn bake(registry: &Registry, release: &Release<'_>) -> Option<Action>
 /// Returns the command that restarts `rollout` with `--if-no-data continue` and its other options
 /// unchanged, if it would be accepted.
 pub(super) fn without_data(registry: &Registry, rollout: &Rollout) -> Option<Action> {
+    // The CLI can't start a revert, and starting over would send the traffic back to the control.
+    if rollout.plan.is_revert {
+        return None;
+    }
+
     let mut plan = Plan {
         if_no_data: IfNoData::Continue,
         ..rollout.plan.clone()
@@ -98,6 +103,7 @@ fn flags(plan: &Plan) -> Vec<String> {
         allow_bypass,
         teardown_after_seconds,
         is_bake,
+        is_revert: _,
     } = plan;
     let default = Plan::default();
     let shares = |shares: &[u32]| {

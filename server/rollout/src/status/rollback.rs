@@ -1,9 +1,12 @@
 //! Decides whether a rollback is possible and safe.
 
-use trimtab_proto::internal::v1::RolloutCheckpoint;
+use std::borrow::Cow;
+
+use trimtab_proto::internal::v1::{Diagnosis, RolloutCheckpoint};
 use trimtab_proto::v1::{Action, ActionKind, Alarm, AlarmKind, SuggestedAction};
+use trimtab_registry::deploy::Driver;
 use trimtab_registry::name::GroupName;
-use trimtab_registry::rollout::{Rollout, State};
+use trimtab_registry::rollout::{Phase, Rollout, State};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
@@ -24,9 +27,20 @@ pub enum RollbackAdvice {
     /// A rollback would probably do harm, so the text should be shown instead of the action, or
     /// before it.
     Unsafe(String, Action),
-    /// The old release is so small that a rollback would need `force`. The text says so, and there
-    /// may be a way to move part of the traffic.
-    TooSmall(String, Option<SuggestedAction>),
+    /// A rollback would need `force`, or going back is up to the deploy's driver. The text says
+    /// what to do instead, and there may be a way to move part of the traffic.
+    Instead(String, Option<SuggestedAction>),
+}
+
+/// Says how to go back when the old release has too few instances left for a rollback.
+pub fn way_back(driver: Driver) -> &'static str {
+    match driver {
+        // Reverting only the latest commit could restore a release that was rolled back.
+        Driver::Argo => "To go back, revert to the last good release's commit",
+        Driver::ReplaceFleet => {
+            "To go back, stop replace-fleet if it's running, and repeat its command with --back"
+        }
+    }
 }
 
 /// Returns the advice on rolling back `group`.
@@ -42,6 +56,15 @@ pub fn rollback_advice(
     error_rates: &ErrorRates,
 ) -> RollbackAdvice {
     let rollout = rollout_of(registry, service, group);
+    // During a revert, the alarms that prompted it are still firing.
+    if let Some(revert) = rollout.filter(|rollout| rollout.plan.is_revert && !rollout.is_held())
+        && matches!(revert.phase, Phase::Starting | Phase::Climbing(_))
+        && latest_checkpoint(revert, checkpoint).diagnosis() != Diagnosis::CanaryWorse
+    {
+        let advice = format!("Traffic is already going back to {group}");
+        return RollbackAdvice::Instead(advice, None);
+    }
+
     // After a multi-service rollout ships, `rollback` would only affect the service that it names.
     let abort = Action::new(ActionKind::Abort, service.name().as_str(), group.as_str());
     let action = match rollout {
@@ -56,7 +79,12 @@ pub fn rollback_advice(
         .group(group)
         .is_none_or(|group| group.rolled_back_by.is_some());
     if is_rolled_back && !rollout.is_some_and(Rollout::is_live) || !accepts(registry, &action) {
-        return RollbackAdvice::Unavailable;
+        return match service.driver() {
+            Some(driver) if service.weight(group) > 0 => {
+                RollbackAdvice::Instead(way_back(driver).to_owned(), None)
+            }
+            _ => RollbackAdvice::Unavailable,
+        };
     }
 
     let overload =
@@ -71,13 +99,13 @@ pub fn rollback_advice(
         .or(alarm.map(|alarm| &alarm.message))
         .map(|problem| format!("Rolling back may be unsafe: {problem}"));
 
-    // Scaling up or shifting traffic is no answer if the old release is also faulty.
-    if let Some(overload) = overload.as_ref().filter(|overload| overload.needs_force()) {
+    // Restoring the old release's capacity is no answer if it's also faulty.
+    if let Some(overload) = &overload
+        && (overload.needs_force() || overload.has_fixed_fleet())
+    {
         return match warning {
-            Some(warning) => RollbackAdvice::TooSmall(warning, None),
-            None => {
-                RollbackAdvice::TooSmall(overload.warning(), overload.shift_that_fits(registry))
-            }
+            Some(warning) => RollbackAdvice::Instead(warning, None),
+            None => RollbackAdvice::Instead(overload.warning(), overload.shift_that_fits(registry)),
         };
     }
     if let Some(warning) = warning {
@@ -85,13 +113,7 @@ pub fn rollback_advice(
     }
 
     if let Some(overload) = overload.filter(|overload| !overload.has_nothing_to_lose()) {
-        let mut warning = overload.warning();
-        // A fleet without spare machines can only go back gradually, which a rollout doesn't allow.
-        if rollout.is_some_and(Rollout::is_bake) {
-            warning += ". Without spare machines, end the bake and go back in steps with \
-                        `trimtab shift`";
-        }
-        return RollbackAdvice::Unsafe(warning, action);
+        return RollbackAdvice::Unsafe(overload.warning(), action);
     }
 
     match problem {
@@ -117,14 +139,7 @@ pub fn control_problem(
     checkpoint: Option<&RolloutCheckpoint>,
 ) -> Option<String> {
     let rollout = rollout_of(registry, service, group)?;
-    let stored;
-    let checkpoint = match checkpoint {
-        Some(checkpoint) if checkpoint.rollout_id == rollout.id.0 => checkpoint,
-        _ => {
-            stored = stored_checkpoint(rollout);
-            &stored
-        }
-    };
+    let checkpoint = latest_checkpoint(rollout, checkpoint);
 
     let analyses = checkpoint
         .services
@@ -136,6 +151,17 @@ pub fn control_problem(
         .find(|problem| !problem.is_empty())
         .or(earlier)
         .cloned()
+}
+
+/// Returns `checkpoint` if it belongs to `rollout`, or else the stored one.
+fn latest_checkpoint<'a>(
+    rollout: &Rollout,
+    checkpoint: Option<&'a RolloutCheckpoint>,
+) -> Cow<'a, RolloutCheckpoint> {
+    match checkpoint {
+        Some(checkpoint) if checkpoint.rollout_id == rollout.id.0 => Cow::Borrowed(checkpoint),
+        _ => Cow::Owned(stored_checkpoint(rollout)),
+    }
 }
 
 /// Returns the service's latest rollout if it's about this build of `group`, and wasn't undone.

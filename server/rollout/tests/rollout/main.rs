@@ -20,6 +20,7 @@ mod deploys;
 mod evidence;
 mod findings;
 mod generated;
+mod going_back;
 mod guarantees;
 mod leader;
 mod metrics;

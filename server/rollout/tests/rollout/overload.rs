@@ -62,7 +62,7 @@ fn release_that_was_outgrown_counts_as_small() {
     log.shift("s", switch_to("v2"));
     (2..6).for_each(|number| log.register("s", "v2", number));
 
-    let RollbackAdvice::TooSmall(warning, Some(shift)) = advice(&log, Some(10)) else {
+    let RollbackAdvice::Instead(warning, Some(shift)) = advice(&log, Some(10)) else {
         panic!("{:?}", advice(&log, Some(10)));
     };
     assert!(

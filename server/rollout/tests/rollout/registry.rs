@@ -6,6 +6,7 @@ use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, NewCanary, Register, Rollback,
     RollbackTarget, ServiceShift, Share, Shift, StartRollout, Target, Undo, UpdateRollout,
 };
+use trimtab_registry::deploy::Driver;
 use trimtab_registry::instance::{Capacity, DeclaredStatus, Instance, InstanceSpec, Metadata};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::policy::RoutePolicy;
@@ -31,6 +32,8 @@ pub(crate) struct Log {
     pub(crate) capacity: Capacity,
     pub(crate) metadata: Metadata,
     pub(crate) status: DeclaredStatus,
+    /// The driver for subsequent bakes and rollouts.
+    pub(crate) driver: Option<Driver>,
 }
 
 impl Log {
@@ -44,6 +47,7 @@ impl Log {
             capacity: Capacity::default(),
             metadata: Metadata::default(),
             status: DeclaredStatus::Ready,
+            driver: None,
         };
         for service in services {
             log.register_group(service, "v1");
@@ -65,6 +69,7 @@ impl Log {
             restart: false,
             change: Change {
                 at: self.now(),
+                driver: self.driver,
                 ..Change::default()
             },
         }));

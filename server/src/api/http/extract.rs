@@ -144,8 +144,8 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
                 dry_run: options.dry_run,
                 force: options.force,
                 request_id: options.request_id,
-                started_at_revision: None,
                 redeploy: options.redeploy,
+                ..ChangeOptions::default()
             }),
             body: deserialize_fields(fields)?,
         })

@@ -66,7 +66,7 @@ fn adjust_rollback(
             alarm.advice = advice;
             alarm.action = Some(rollback);
         }
-        RollbackAdvice::Unsafe(warning, _) | RollbackAdvice::TooSmall(warning, _) => {
+        RollbackAdvice::Unsafe(warning, _) | RollbackAdvice::Instead(warning, _) => {
             alarm.advice = warning
         }
         RollbackAdvice::Unavailable => alarm.advice.clear(),

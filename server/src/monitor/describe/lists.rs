@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use trimtab_load::load::Load;
 use trimtab_load::outliers::Outlier;
 use trimtab_load::rate::Fault;
 use trimtab_load::service_load::ServiceLoad;
@@ -96,11 +97,14 @@ fn third_party_caller(caller: &CallerAck, part_of: String) -> ThirdPartyCaller {
     }
 }
 
+fn recent_load<'a>(instance: &Instance, load: &'a ServiceLoad) -> Option<&'a Load> {
+    load.instances.get(instance.group())?.get(instance.id())
+}
+
 /// Returns an instance's recent errors. Callers send an outlier hardly any traffic, so its count
 /// goes back as far as its alarm's does.
 fn recent_errors(instance: &Instance, load: &ServiceLoad, outliers: &[Outlier]) -> u64 {
-    let group_instances = load.instances.get(instance.group());
-    let recent = group_instances.and_then(|instances| instances.get(instance.id()));
+    let recent = recent_load(instance, load);
     let outlier = outliers
         .iter()
         .find(|outlier| outlier.id == *instance.id() && outlier.fault == Fault::Failure);
@@ -130,6 +134,7 @@ fn describe_instance(
         not_ready_reason: reason.to_owned(),
         not_ready_since: not_ready.map(|not_ready| convert::timestamp(not_ready.since)),
         errors: recent_errors(instance, load, outliers),
+        successes: recent_load(instance, load).map_or(0, Load::successes),
         instance: Some(convert::instance(instance)),
         lease: if has_lease { instance.lease.0 } else { 0 },
         ttl: has_lease.then(|| convert::duration(ttl)),

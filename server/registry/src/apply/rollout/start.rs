@@ -127,14 +127,16 @@ impl Registry {
         output
             .events
             .extend(self.record_state(at, &rollout, change));
-        match self.check_capacity(&rollout, 0) {
+        let step = rollout.next_step();
+        match self.check_capacity(&rollout, step) {
             Err(finding) => rollout.finding = finding,
             // A route can only change once per revision. If rolling back the replaced rollout has
             // already changed the route, the leader takes the first step in a later command.
             Ok(()) if !output.outcome.changes.is_empty() => {}
             Ok(()) => {
-                let phase = rollout.advanced_to(0);
-                output.append(self.go_to_step(at, &mut rollout, 0, phase, change)?);
+                let phase = rollout.advanced_to(step);
+                let change = rollout.checked_change(step, change);
+                output.append(self.go_to_step(at, &mut rollout, step, phase, &change)?);
             }
         }
 
@@ -353,6 +355,7 @@ impl Rollout {
             plan: request.plan.clone(),
             author: change.author.clone(),
             reason: change.reason.clone(),
+            driver: change.driver,
             started_at: change.at,
             changed_at: change.at,
             phase,

@@ -150,7 +150,8 @@ impl Registry {
         self.check_step(rollout, step)
             .map_err(|finding| RolloutRejection::NotReady(finding.message()))?;
 
-        let output = self.go_to_step(at, rollout, step, phase, change)?;
+        let change = rollout.checked_change(step, change);
+        let output = self.go_to_step(at, rollout, step, phase, &change)?;
         rollout.finding = finding;
 
         // Only a rollout that completes automatically is monitored, because a manual promotion

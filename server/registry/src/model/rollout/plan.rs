@@ -57,6 +57,10 @@ pub struct Plan {
     /// exceeds it. The current share, which may be 100%, becomes the last entry in `steps`. That
     /// step lasts for `bake_seconds`.
     pub is_bake: bool,
+    /// Whether the canary is a release that the control replaced, being brought back in an
+    /// incident. A revert starts at the last step, and marks the control as rolled back when it
+    /// completes.
+    pub is_revert: bool,
 }
 
 /// What to do if a step doesn't pass in time.
@@ -101,6 +105,7 @@ impl Default for Plan {
             allow_bypass: false,
             teardown_after_seconds: None,
             is_bake: false,
+            is_revert: false,
         }
     }
 }
@@ -109,6 +114,15 @@ impl Plan {
     /// Returns the share at `step` in basis points, or 10,000 past the last step.
     pub fn share(&self, step: u32) -> u32 {
         self.steps.get(step as usize).copied().unwrap_or(WHOLE)
+    }
+
+    /// Returns the index of the step that a rollout starts at.
+    pub fn first_step(&self) -> u32 {
+        if self.is_revert {
+            self.end().saturating_sub(1)
+        } else {
+            0
+        }
     }
 
     /// Returns the index past the last step, where the canaries have all traffic.
@@ -181,6 +195,7 @@ impl Plan {
             allow_bypass,
             teardown_after_seconds: _,
             is_bake: _,
+            is_revert: _,
         } = other;
 
         self.thresholds == *thresholds

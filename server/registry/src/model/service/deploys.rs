@@ -1,6 +1,6 @@
 //! Reads a service's deploy record, and keeps it up to date as the weights change.
 
-use crate::model::deploy::{Analysis, Deploy, KnownDeploy};
+use crate::model::deploy::{Analysis, Deploy, Driver, KnownDeploy};
 use crate::model::group::Standing;
 use crate::model::history::ChangeKind;
 use crate::model::name::GroupName;
@@ -52,6 +52,19 @@ impl Service {
             .is_some_and(|weights| weights.get(group) > 0)
     }
 
+    /// Returns the tool that made the latest deploy, if going back is up to that tool.
+    pub fn driver(&self) -> Option<Driver> {
+        let driver = self.deploy()?.driver?;
+        let applies = match driver {
+            // Until Argo stops the old release, a rollback is faster than a commit.
+            Driver::Argo => !self
+                .groups()
+                .any(|group| group.instances > 0 && self.is_rollback_target(&group.name)),
+            Driver::ReplaceFleet => self.rollback_weights().is_some(),
+        };
+        applies.then_some(driver)
+    }
+
     /// Returns the part of the deploy record that instances and sources keep a copy of.
     pub fn known_deploy(&self) -> Option<KnownDeploy> {
         Some(KnownDeploy {
@@ -81,6 +94,7 @@ impl Service {
             is_replaceable: route.weights.get(release) == 0,
             analysis: Analysis::NotStarted,
             returned_from: None,
+            driver: None,
         });
     }
 

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
 use trimtab_registry::command::{Share, Target};
+use trimtab_registry::deploy::Driver;
 use trimtab_registry::rollout::{Plan, State};
 use trimtab_registry::route::{BasisPoints, WHOLE, Weights};
 
@@ -53,18 +54,18 @@ const ROWS: &[Row] = &[
 /// Replaces one machine at a time, and goes back if a bake doesn't pass.
 fn deploy(service: &Service, seed: u64) -> Outcome {
     let size = service.instances;
-    let plan = |old_size: usize| Plan {
+    let plan = Plan {
         if_no_data: service.if_no_data,
-        report_only: 4 * old_size < 3 * size,
         ..bake_for(BAKE_SECONDS)
     };
     let mut traffic = Traffic::new(service, seed);
     let mut log = Log::new(&["s"], size);
+    log.driver = Some(Driver::ReplaceFleet);
     traffic.resize(&mut log, [size, 1]);
     let mut run = Run::start_after(
         Some(forward(1, size + 1)),
         log,
-        plan(size),
+        plan.clone(),
         60 * service.minutes_before,
         |log, at| traffic.interval(log, at),
     );
@@ -78,8 +79,7 @@ fn deploy(service: &Service, seed: u64) -> Outcome {
                 traffic.resize(&mut run.log, [size + 1 - bake, bake]);
                 run.log.shift("s", forward(bake, size + 1));
             }
-            let old_size = run.log.group("v1").len();
-            run.bake(plan(old_size));
+            run.bake(plan.clone());
         }
 
         outcome.overloaded_seconds += finish_bake(&mut run, &mut traffic, service);
