@@ -14,6 +14,7 @@ mod execute;
 mod object;
 mod rejections;
 mod releases;
+mod revert;
 mod rules;
 mod service_state;
 
@@ -38,14 +39,18 @@ use crate::argo::execute::ActionOutcome;
 use crate::argo::object::{ArgoRollout, resource};
 use crate::argo::rejections::{Attempt, Rejections};
 use crate::argo::releases::{Releases, Unmanaged};
+use crate::argo::revert::LastDeploy;
 use crate::argo::rules::Decision;
-use crate::argo::service_state::ServiceState;
+use crate::argo::service_state::{ServiceState, is_live};
 use crate::inventory::Sets;
 
 /// Registry poll intervals during and between deploys. Changes to the Rollout itself are handled
 /// immediately.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Delay after an action, since one often leads to another.
+const FOLLOW_UP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum concurrent reconciles per namespace.
 const CONCURRENCY: u16 = 8;
@@ -111,28 +116,38 @@ impl Controller {
         };
 
         let Decision { action, mut events } = rules::decide(&releases, &service);
+        let mut has_acted = false;
         if let Some(action) = action {
-            events.extend(self.try_action(argo, &releases, &service, &action).await);
+            match self.try_action(argo, &releases, &service, &action).await {
+                Ok(ActionOutcome::Applied) => {
+                    has_acted = true;
+                    events.extend(events::action_completed(&action, &releases, &service));
+                }
+                Ok(ActionOutcome::Outdated) => {}
+                Err(blocked) => events.extend(blocked),
+            }
         }
         events.extend(object::warnings(argo));
         self.record_events(argo, events).await;
 
-        if releases.pause.is_none() && service.has_all_traffic(&releases.stable.group) {
+        if has_acted {
+            FOLLOW_UP_INTERVAL
+        } else if !releases.is_deploying() && service.has_all_traffic(&releases.stable.group) {
             IDLE_INTERVAL
         } else {
             BUSY_INTERVAL
         }
     }
 
-    /// Executes an action, unless it's in backoff after a rejection. Returns an Event describing
-    /// the outcome, if one is needed.
+    /// Executes an action, unless it's in backoff after a rejection. A new rejection is
+    /// returned as an Event.
     async fn try_action(
         &self,
         argo: &ArgoRollout,
         releases: &Releases,
         service: &ServiceState,
         action: &Action,
-    ) -> Option<Event> {
+    ) -> Result<ActionOutcome, Option<Event>> {
         let uid = argo.uid().unwrap_or_default();
         let attempt = Attempt {
             action: action.to_string(),
@@ -144,18 +159,15 @@ impl Controller {
             .lock()
             .is_due(&uid, &attempt, Instant::now())
         {
-            return None;
+            return Err(None);
         }
 
-        match self.execute(argo, releases, service, action).await {
-            Ok(ActionOutcome::Applied) => events::action_completed(action, releases, service),
-            Ok(ActionOutcome::Outdated) => None,
-            Err(error) => {
-                self.rejections.lock().record(uid, attempt, Instant::now());
-                let message = format!("Cannot {action} yet: {error}");
-                Some(Event::warning("Blocked", message))
-            }
-        }
+        let result = self.execute(argo, releases, service, action).await;
+        result.map_err(|error| {
+            self.rejections.lock().record(uid, attempt, Instant::now());
+            let message = format!("Cannot {action} yet: {error}");
+            Some(Event::warning("Blocked", message))
+        })
     }
 
     /// Fetches the service's state from the registry. Returns `None` if the service isn't
@@ -198,12 +210,13 @@ impl Controller {
             rollouts: list.rollouts,
             ..ServiceState::default()
         };
-        if releases.pause.is_some() && service.has_all_traffic(&releases.new.group) {
+        if releases.is_deploying() && !service.rollouts.first().is_some_and(is_live) {
             let history = self.admin.history(name, None).await.inspect_err(log).ok()?;
+            let now = SystemTime::now();
             let last_change = history.changes.iter().find(|change| change.after.is_some());
-            let age =
-                last_change.and_then(|change| SystemTime::now().duration_since(change.at()?).ok());
+            let age = last_change.and_then(|change| now.duration_since(change.at()?).ok());
             service.route_age = age.unwrap_or_default();
+            service.last_deploy = LastDeploy::find(&history.changes, now);
         }
         Some(service)
     }

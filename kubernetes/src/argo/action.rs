@@ -15,6 +15,10 @@ pub(super) enum Action {
     RollBack(u64),
     SwitchToStable,
     TearDownStable,
+    /// Tears down a group whose Pods Argo is about to delete.
+    TearDownAbandoned(String),
+    /// Moves Argo to the pause step with this index, without waiting for all of the new Pods.
+    SkipToPause(usize),
     /// Sets Argo's stable release to this Pod template hash.
     MakeStable(String),
     ResumeArgo,
@@ -29,7 +33,8 @@ impl fmt::Display for Action {
             Action::Pause(_) => "pause the rollout",
             Action::RollBack(_) => "roll back",
             Action::SwitchToStable => "switch to the stable release",
-            Action::TearDownStable => "tear down the old release",
+            Action::TearDownStable | Action::TearDownAbandoned(_) => "tear down the old release",
+            Action::SkipToPause(_) => "start the revert",
             Action::MakeStable(_) => "mark the shipped release as stable",
             Action::ResumeArgo => "resume the Rollout",
             Action::AbortArgo => "abort the Rollout",

@@ -9,6 +9,7 @@ use crate::apiserver::events::Event;
 use crate::argo::action::Action;
 use crate::argo::object::PlanError;
 use crate::argo::releases::Releases;
+use crate::argo::revert::{self, Ordinary};
 use crate::argo::service_state::{ServiceState, is_live};
 
 /// Returns an Event describing the new release's current step or verdict.
@@ -106,6 +107,7 @@ pub(super) fn action_completed(
     });
 
     let mut event = match (action, before.group(stable).map(|group| group.state())) {
+        (Action::Start(_), _) => started(argo, before),
         (Action::SwitchToStable, Some(GroupState::RolledBack)) => Event::warning(
             "NotAnalyzed",
             format!("{switched_message}, even though it was previously rolled back"),
@@ -132,6 +134,35 @@ pub(super) fn action_completed(
 
     event.key += &format!(".{}", before.status.route_revision);
     Some(event)
+}
+
+/// Says whether a rollout is a revert and, if not, why.
+fn started(argo: &Releases, before: &ServiceState) -> Event {
+    let stable = &argo.stable.group;
+    let new = &argo.new.group;
+
+    let reason = match revert::check(argo, before) {
+        Ok(()) => {
+            let message = format!(
+                "{new} is a revert, so it starts at the last step. Once it passes, {stable} will \
+                 be marked as rolled back"
+            );
+            return Event::normal("Reverting", message);
+        }
+        Err(Ordinary::OtherTemplate) => format!("it isn't a revert of {stable}"),
+        Err(Ordinary::RolledBack) => "it was rolled back before".to_owned(),
+        Err(Ordinary::NoIncident) => {
+            format!("{stable} has no error alarm and shipped over an hour ago")
+        }
+    };
+    let message = format!("{new} gets an ordinary rollout, because {reason}");
+    Event::normal("Started", message)
+}
+
+pub(super) fn revert_not_ready(argo: &Releases, ready: usize, needed: usize) -> Event {
+    let new = &argo.new.group;
+    let message = format!("Waiting to revert to {new}: {ready} of {needed} Pods are ready");
+    Event::normal("Waiting", message)
 }
 
 pub(super) fn invalid_plan(error: &PlanError) -> Event {

@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget, Teardown, TeardownTarget};
 use trimtab_admin::rollout::RolloutUpdate;
 use trimtab_client::Error;
-use trimtab_proto::v1::{GroupRef, GroupState, RolloutAction, RolloutPlan, StartRolloutRequest};
+use trimtab_proto::v1::{
+    DeployDriver, GroupRef, GroupState, RolloutAction, RolloutPlan, StartRolloutRequest,
+};
 
 use crate::apiserver::describe;
 use crate::argo::Controller;
@@ -52,7 +54,7 @@ impl Controller {
         tracing::debug!(service = %releases.service, "trying to {action}");
 
         let result = match action {
-            Action::Start(plan) => self.start_rollout(releases, plan).await,
+            Action::Start(plan) => self.start_rollout(releases, state, plan).await,
             Action::Promote(id) => {
                 self.update_rollout(releases, *id, RolloutAction::PromoteAll, "promoted in Argo")
                     .await
@@ -65,6 +67,14 @@ impl Controller {
             Action::RollBack(id) => self.roll_back(releases, state, *id).await,
             Action::SwitchToStable => self.switch_to_stable(releases, state).await,
             Action::TearDownStable => self.tear_down_stable(releases, state).await,
+            Action::TearDownAbandoned(group) => {
+                self.tear_down_abandoned(releases, state, group).await
+            }
+            Action::SkipToPause(step) => {
+                return self
+                    .patch_status(argo, json!({ "currentStepIndex": step }))
+                    .await;
+            }
             // Argo records its stable release in `stableRS`. Argo's own CLI never patches that
             // field, so the acceptance suite checks that a real Argo controller honors the patch.
             Action::MakeStable(hash) => {
@@ -100,7 +110,12 @@ impl Controller {
     }
 
     /// Starts a rollout with the new release as its canary.
-    async fn start_rollout(&self, releases: &Releases, plan: &RolloutPlan) -> Result<(), Error> {
+    async fn start_rollout(
+        &self,
+        releases: &Releases,
+        state: &ServiceState,
+        plan: &RolloutPlan,
+    ) -> Result<(), Error> {
         let canary = GroupRef {
             service: releases.service.clone(),
             group: releases.new.group.clone(),
@@ -113,7 +128,14 @@ impl Controller {
 
         // Two controllers can briefly be active at once. Deriving the request ID from Argo's pause
         // ensures that they start only one rollout.
-        let mut options = change_options(releases.pause.as_deref().unwrap_or_default());
+        let reason = releases.pause.clone().unwrap_or_else(|| {
+            let revision = state.status.route_revision;
+            format!(
+                "Argo promoted {} at revision {revision}",
+                releases.new.group
+            )
+        });
+        let mut options = change_options(&reason);
         let hash = trimtab_proto::checksum(options.reason.as_bytes());
         options.redeploy = true;
         options.request_id = Some(format!("argo-{hash:x}"));
@@ -197,6 +219,24 @@ impl Controller {
         self.admin.teardown(&teardown, &options).await.map(drop)
     }
 
+    /// Tears down `group` so that no rollback can return to it, unless the route has changed since
+    /// `state` was read.
+    async fn tear_down_abandoned(
+        &self,
+        releases: &Releases,
+        state: &ServiceState,
+        group: &str,
+    ) -> Result<(), Error> {
+        let target = TeardownTarget::Group(group.to_owned());
+        let mut teardown = Teardown::new(releases.service.clone(), target);
+        teardown.expected_route_revision = Some(state.status.route_revision);
+
+        // Argo deletes the Pods whatever the guards say.
+        let mut options = change_options("Argo is deleting its Pods");
+        options.force = true;
+        self.admin.teardown(&teardown, &options).await.map(drop)
+    }
+
     /// Patches the Rollout's status subresource, as Argo's CLI does.
     ///
     /// The patch is conditional on `resourceVersion`.
@@ -228,5 +268,6 @@ fn change_options(reason: &str) -> ChangeOptions {
     let mut options = ChangeOptions::default();
     options.actor = "Argo Rollouts".to_owned();
     options.reason = reason.to_owned();
+    options.driver = DeployDriver::Argo;
     options
 }

@@ -84,6 +84,13 @@ impl Spec {
             && status.new_hash != status.stable_hash
     }
 
+    /// Returns the index of the first pause step, if Argo hasn't reached it yet.
+    pub(super) fn pause_ahead(&self, status: &Status) -> Option<usize> {
+        let steps = self.strategy["canary"]["steps"].as_array()?;
+        let index = steps.iter().position(|step| step["pause"].is_object())?;
+        (status.current_step_index < index as i64).then_some(index)
+    }
+
     /// Parses the annotation into a plan.
     pub(super) fn plan(&self, annotation: &str) -> Result<RolloutPlan, PlanError> {
         let args = shlex::split(annotation).ok_or(PlanError::UnclosedQuote)?;

@@ -26,6 +26,8 @@ pub(super) struct Releases {
     pub(super) is_paused_by_user: bool,
     /// Whether Argo has resumed but hasn't yet marked `new` as stable.
     pub(super) is_finishing: bool,
+    /// The index of the pause step, if Argo is still waiting for the new Pods before it.
+    pub(super) pause_ahead: Option<usize>,
     /// Identifies Argo's current pause, if Argo is waiting for a verdict. The Trimtab rollout
     /// started for this pause stores the same string as its `reason`, so the two can be matched.
     pub(super) pause: Option<String>,
@@ -142,9 +144,15 @@ impl Releases {
             is_aborted: status.abort,
             is_paused_by_user: argo.spec.paused,
             is_finishing: argo.spec.is_finishing(status),
+            pause_ahead: argo.spec.pause_ahead(status),
             pause,
             plan: argo.spec.plan(annotation),
         })
+    }
+
+    /// Returns whether Argo is working toward a new release.
+    pub(super) fn is_deploying(&self) -> bool {
+        self.new.group != self.stable.group && !self.is_aborted
     }
 }
 

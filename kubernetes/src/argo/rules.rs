@@ -7,7 +7,8 @@ use crate::apiserver::events::Event;
 use crate::argo::action::Action;
 use crate::argo::events;
 use crate::argo::object::TEARDOWN_AFTER;
-use crate::argo::releases::{Releases, not_managed};
+use crate::argo::releases::{Release, Releases, not_managed};
+use crate::argo::revert;
 use crate::argo::service_state::{ServiceState, is_live};
 
 /// The fraction of the traffic that a release can lack the capacity for, whatever the error rate.
@@ -44,7 +45,33 @@ pub(super) fn decide(argo: &Releases, service: &ServiceState) -> Decision {
             None
         }
     };
+    let action = action.or_else(|| abandoned(argo, service).map(Action::TearDownAbandoned));
     Decision { action, events }
+}
+
+/// Returns a release that a rollback could return to, although Argo no longer wants it.
+///
+/// One that may be serving as a fallback is left alone.
+fn abandoned(argo: &Releases, service: &ServiceState) -> Option<String> {
+    let mut groups = service.status.groups.iter();
+    if !groups.any(|group| group.ready > 0 && service.weight(&group.name) > 0) {
+        return None;
+    }
+
+    let live = service.rollouts.first().filter(|rollout| is_live(rollout));
+    let is_control = |name: &String| {
+        let mut targets = live.iter().flat_map(|rollout| &rollout.targets);
+        targets.any(|target| target.controls.contains(name))
+    };
+    let is_standby = |name: &String| {
+        let group = service.group(name);
+        group.is_some_and(|group| group.state() == GroupState::Standby)
+    };
+    argo.hashes
+        .keys()
+        .filter(|name| **name != argo.stable.group && **name != argo.new.group)
+        .find(|name| is_standby(name) && !is_control(name))
+        .cloned()
 }
 
 /// Returns a description of the conflict if the Rollout isn't the service's sole owner. Only a sole
@@ -118,7 +145,28 @@ fn next_action(argo: &Releases, service: &ServiceState) -> Next {
         return decide_switch(argo, service);
     }
 
+    let may_start = !argo.is_paused_by_user && !service.has_started(argo.pause.as_ref());
+    if argo.is_deploying() && may_start && revert::check(argo, service).is_ok() {
+        return decide_revert(argo, service);
+    }
     handle_pause(argo, service)
+}
+
+/// Starts a revert as soon as its Pods can take the traffic, even if some are missing.
+fn decide_revert(argo: &Releases, service: &ServiceState) -> Next {
+    // `decide` has already added an Event about an invalid plan.
+    let Ok(plan) = &argo.plan else {
+        return Ok(None);
+    };
+    check_capacity(argo, service, &argo.new)
+        .map_err(|Shortage { ready, needed }| events::revert_not_ready(argo, ready, needed))?;
+
+    // The rollout belongs to a pause, so that a verdict can be told apart from a retry.
+    if argo.pause.is_some() || argo.is_finishing {
+        Ok(Some(Action::Start(Box::new(revert::plan(plan)))))
+    } else {
+        Ok(argo.pause_ahead.map(Action::SkipToPause))
+    }
 }
 
 /// Decides the next action if Argo is waiting for a verdict.
@@ -130,17 +178,13 @@ fn handle_pause(argo: &Releases, service: &ServiceState) -> Next {
     if argo.is_paused_by_user {
         return Ok(None);
     }
-    let Some(pause) = &argo.pause else {
+    if argo.pause.is_none() {
         return Ok(None);
-    };
+    }
 
-    let has_started = service
-        .rollouts
-        .iter()
-        .any(|rollout| rollout.reason == *pause);
     if service.has_all_traffic(new) {
         decide_finish(argo, service)
-    } else if !has_started {
+    } else if !service.has_started(argo.pause.as_ref()) {
         decide_start(argo, service)
     } else if service.weight(new) == 0 {
         Ok(Some(Action::AbortArgo))
@@ -170,12 +214,13 @@ fn replaced_before_teardown<'a>(argo: &'a Releases, service: &ServiceState) -> O
 }
 
 fn decide_start(argo: &Releases, service: &ServiceState) -> Next {
+    let new = &argo.new.group;
     let was_analyzed = service
         .rollouts
         .iter()
         .flat_map(|rollout| &rollout.targets)
-        .any(|target| target.canary == argo.new.group);
-    if service.is_rolled_back(&argo.new.group) && !was_analyzed {
+        .any(|target| target.canary == *new || target.controls.contains(new));
+    if service.is_rolled_back(new) && !was_analyzed {
         return Err(events::rolled_back_early(argo));
     }
 
@@ -186,13 +231,30 @@ fn decide_start(argo: &Releases, service: &ServiceState) -> Next {
     }
 }
 
-/// Switches to the stable release once it can take the traffic. For that, it needs `spec.replicas`
-/// ready Pods or as many as the largest active group, whichever is lower.
+/// Switches to the stable release once it can take the traffic.
 fn decide_switch(argo: &Releases, service: &ServiceState) -> Next {
-    let ready = match service.group(&argo.stable.group) {
-        // The registry reports a torn-down group's instances as draining until the switch, so use
-        // the ready count from Kubernetes.
-        Some(group) if group.state() == GroupState::Retiring => argo.stable.ready,
+    check_capacity(argo, service, &argo.stable)
+        .map_err(|Shortage { ready, needed }| events::stable_not_ready(argo, ready, needed))?;
+    Ok(Some(Action::SwitchToStable))
+}
+
+/// How many Pods are ready, and how many the traffic needs.
+struct Shortage {
+    ready: usize,
+    needed: usize,
+}
+
+/// Checks that `release` can take all traffic, which needs `spec.replicas` ready Pods or as many as
+/// the largest active group, whichever is lower.
+fn check_capacity(
+    argo: &Releases,
+    service: &ServiceState,
+    release: &Release,
+) -> Result<(), Shortage> {
+    let ready = match service.group(&release.group) {
+        // The registry reports a torn-down group's instances as draining until it gets traffic, so
+        // use the ready count from Kubernetes.
+        Some(group) if group.state() == GroupState::Retiring => release.ready,
         group => group.map_or(0, |group| group.ready as usize),
     };
 
@@ -208,12 +270,12 @@ fn decide_switch(argo: &Releases, service: &ServiceState) -> Next {
         .min(largest_active_size.unwrap_or_default())
         .max(1);
 
-    let share = f64::from(service.weight(&argo.stable.group)) / f64::from(TOTAL_BASIS_POINTS);
+    let share = f64::from(service.weight(&release.group)) / f64::from(TOTAL_BASIS_POINTS);
     let error_rate = service.status.totals.and_then(|totals| totals.error_rate());
     if ready == 0 || !can_take_all_traffic(ready as f64 / needed as f64, share, error_rate) {
-        return Err(events::stable_not_ready(argo, ready, needed));
+        return Err(Shortage { ready, needed });
     }
-    Ok(Some(Action::SwitchToStable))
+    Ok(())
 }
 
 /// Applies the registry's rule for a small rollback target to a release that has `capacity` for a
@@ -231,7 +293,7 @@ fn can_take_all_traffic(capacity: f64, share: f64, error_rate: Option<f64>) -> b
 /// rollback.
 fn decide_finish(argo: &Releases, service: &ServiceState) -> Next {
     match service.group(&argo.stable.group) {
-        Some(group) if group.state() != GroupState::Retiring => {}
+        Some(group) if !matches!(group.state(), GroupState::Retiring | GroupState::RolledBack) => {}
         None if argo.stable.ready > 0 => return Ok(None),
         _ => return Ok(Some(Action::ResumeArgo)),
     }

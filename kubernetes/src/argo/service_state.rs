@@ -5,14 +5,17 @@ use std::time::Duration;
 use trimtab_admin::percent::TOTAL_BASIS_POINTS;
 use trimtab_proto::v1::{DescribeResponse, GroupState, GroupStatus, Rollout, RolloutState};
 
+use crate::argo::revert::LastDeploy;
+
 #[derive(Debug, Default)]
 pub(super) struct ServiceState {
     pub(super) status: DescribeResponse,
     /// The service's rollouts, newest first.
     pub(super) rollouts: Vec<Rollout>,
-    /// Time since the last route change. Only populated while Argo is paused and the new release
-    /// receives all traffic.
+    /// Time since the last route change. This and `last_deploy` are only populated while Argo is
+    /// deploying and no rollout is live.
     pub(super) route_age: Duration,
+    pub(super) last_deploy: Option<LastDeploy>,
 }
 
 pub(super) fn is_live(rollout: &Rollout) -> bool {
@@ -51,6 +54,12 @@ impl ServiceState {
     pub(super) fn is_rolled_back(&self, name: &str) -> bool {
         self.group(name)
             .is_some_and(|group| group.state() == GroupState::RolledBack)
+    }
+
+    /// Returns whether a rollout was started for Argo's current pause.
+    pub(super) fn has_started(&self, pause: Option<&String>) -> bool {
+        let mut reasons = self.rollouts.iter().map(|rollout| &rollout.reason);
+        reasons.any(|reason| Some(reason) == pause)
     }
 
     pub(super) fn weight(&self, group: &str) -> u32 {

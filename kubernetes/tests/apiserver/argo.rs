@@ -2,7 +2,7 @@
 //! status.
 
 use serde_json::{Value, json};
-use trimtab_admin::change::ChangeOptions;
+use trimtab_admin::change::{ChangeOptions, RollbackTarget, Undo};
 use trimtab_admin::rollout::RolloutUpdate;
 use trimtab_proto::v1::RolloutAction;
 use trimtab_tests::eventually::wait_until;
@@ -82,9 +82,9 @@ pub(crate) async fn each_argo_pause_starts_one_rollout(plane: &ControlPlane) {
         .wait_for_instances("catalog", &["new-1 Ready", "old-1 Draining"])
         .await;
 
-    // Revert while the torn-down group's Pods are still running.
+    // Revert while the torn-down group's Pods are still running. It skips `--pause-at`.
     pause(plane, "argo", ["new", "old"], 3);
-    fixture.pods.wait_for_event("old paused at 50%").await;
+    fixture.pods.wait_for_event("old is a revert").await;
     assert_eq!(
         operator
             .list_rollouts(None)
@@ -96,7 +96,6 @@ pub(crate) async fn each_argo_pause_starts_one_rollout(plane: &ControlPlane) {
     );
 
     // Let the revert ship and replace the Pods. Then go back again, as `promote --full` does.
-    update(RolloutAction::Resume).await.expect("resumed");
     wait_for_status("the resume", |status| status["pauseConditions"].is_null()).await;
     make_stable(plane, "old");
     fixture.pods.delete("new-1", 0).await;
@@ -110,6 +109,17 @@ pub(crate) async fn each_argo_pause_starts_one_rollout(plane: &ControlPlane) {
         .pods
         .wait_for_event("new now receives 100% of traffic because it is Argo's stable release")
         .await;
+
+    // Argo is about to delete the other release's Pods, so a rollback can't return to them.
+    fixture
+        .wait_for_instances("catalog", &["new-3 Ready", "old-1 Draining"])
+        .await;
+    let rollback = RollbackTarget::new("catalog", Undo::LastGroup);
+    let error = operator.rollback(&[rollback], &options).await.unwrap_err();
+    assert!(
+        error.to_string().contains("revert to the last good"),
+        "{error}"
+    );
 }
 
 /// Creates a ready Pod owned by the Rollout. `name` has the form `HASH-NUMBER`.

@@ -7,10 +7,12 @@ import time
 
 import cart
 import fixture
-from commands import ROOT, require, trimtab, trimtab_json, until
+from commands import ROOT, kubectl_json, require, trimtab, trimtab_json, until
 
 # Longer than the sync controller takes to undo a change that it disagrees with.
 SETTLE_SECONDS = 20
+REVERT = "revert to the last good release's commit"
+REVERT_PLAN = cart.PLAN.replace("50%", "50%,90%").replace("2s", "5s")
 
 
 def rollout():
@@ -25,22 +27,92 @@ def await_state(expected):
     until(f"the rollout is {expected}", lambda: state() == expected, 300, 1)
 
 
-def revert_healthy(run):
-    old = run.stable
-    old_name = cart.status()["stableRS"]
-    version = cart.new_version()
-    cart.commit(version)
-    cart.await_end(run, "Healthy", version)
-    cart.await_pods(3)
-
-    rejected = trimtab("rollback cart", may_fail=True)
-    require("promote --full" in rejected.stderr, f"rollback says: {rejected.stderr}")
-
-    require(cart.commit(old) == old_name, "the revert created a new release")
+def ship_bad_release(run):
+    """Makes a failing release Healthy. Returns the old version and group, and the bad ones."""
+    old, old_name = run.stable, cart.status()["stableRS"]
+    bad = cart.new_version("bad")
+    bad_name = cart.commit(bad)
     cart.patch_status(promoteFull=True)
+    until("the bad release is stable", lambda: cart.status()["stableRS"] == bad_name, 120)
+    cart.await_share(bad_name, 100)
+
+    # The old Pods run for another 30 s, but Argo has abandoned them.
+    until("the teardown", lambda: cart.group(old_name).get("state") in (None, "retiring"), 5)
+    require_rollback_refused(REVERT)
+    cart.await_pods(3)
+    require_rollback_refused(REVERT)
+
+    def advice():
+        alarms = trimtab_json("status cart")["alarms"]
+        return [alarm["advice"] for alarm in alarms if alarm["kind"] == "high_error_rate"]
+
+    until("the alarm", advice)
+    require(REVERT in advice()[0], f"the alarm says: {advice()}")
+    return old, old_name, bad, bad_name
+
+
+def require_rollback_refused(text):
+    before = trimtab_json("status cart")["route"]["weights"]
+    rejected = trimtab("rollback cart", may_fail=True)
+    is_helpful = text in rejected.stderr and "--force" not in rejected.stderr
+    require(rejected.returncode and is_helpful, f"at {before}, rollback says: {rejected.stderr}")
+
+
+def await_recovery(name):
+    def has_recovered():
+        return cart.group(name).get("intended_basis_points", 0) >= 9_000
+
+    return until(f"{name} has most of the traffic", has_recovered, 60, 0.2)
+
+
+def revert_healthy(run):
+    old, old_name, bad, bad_name = ship_bad_release(run)
+    require(cart.commit(old, plan=REVERT_PLAN) == old_name, "the revert created a new release")
+    seconds = await_recovery(old_name)
+    require_rollback_refused("already going back")
     cart.await_end(run, "Healthy", old)
     cart.await_pods(3)
-    return "a revert and promote --full restored a release that was torn down"
+
+    cart.commit(bad)
+    cart.await_event(f"{bad_name} gets an ordinary rollout, because it was rolled back")
+    cart.await_end(run, "Degraded", old)
+    cart.commit(old)
+    cart.await_end(run, "Healthy", old)
+    cart.await_pods(3)
+    return f"a revert had 90% of traffic after {seconds:.0f} s, and landing it again was analyzed"
+
+
+def revert_and_promote(run):
+    """Argo may ignore a promotion that arrives before it has seen the commit."""
+    times = []
+    for is_early in (True, False):
+        old, old_name, _, _ = ship_bad_release(run)
+        if is_early:
+            cart.patch_status(promoteFull=True)
+        cart.commit(old, plan=REVERT_PLAN)
+        if not is_early:
+            cart.patch_status(promoteFull=True)
+        times.append(f"{await_recovery(old_name):.0f} s")
+        cart.await_end(run, "Healthy", old)
+        require_rollback_refused(REVERT)
+        cart.await_pods(3)
+    return f"traffic returned after {' and '.join(times)}"
+
+
+def revert_over_quota(run):
+    old, old_name, _, _ = ship_bad_release(run)
+    pods = len(kubectl_json("--namespace shop get pods")["items"])
+    cart.shop(f"create quota pods --hard pods={pods + 2}")
+    run.cleanup.callback(cart.shop, "delete quota pods --ignore-not-found")
+
+    cart.commit(old, plan=REVERT_PLAN)
+    seconds = await_recovery(old_name)
+    cart.await_share(old_name, 100)
+    require(cart.group(old_name)["ready"] == 2, "the quota had no effect")
+    cart.shop("delete quota pods")
+    cart.await_end(run, "Healthy", old)
+    cart.await_pods(3)
+    return f"two of three Pods had 90% of traffic after {seconds:.0f} s, and then all of it"
 
 
 def hotfix(run):

@@ -1,17 +1,17 @@
 //! Tests the action and Events chosen for each Rollout state.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::json;
 use trimtab_proto::v1::{
-    Alarm, Deploy, DeployStatus, GroupStatus, GroupWeight, Instance, InstanceDetail,
-    InstanceOrigin, InstanceStatus, Rollout, RolloutPlan, RolloutTarget, Route, ServiceTotals,
-    StepBack,
+    Alarm, AlarmKind, ChangeKind, Deploy, DeployStatus, GroupStatus, GroupWeight, Instance,
+    InstanceDetail, InstanceOrigin, InstanceStatus, Rollout, RolloutPlan, RolloutTarget, Route,
+    RouteChange, ServiceTotals, StepBack,
 };
 
 use super::*;
 use crate::argo::object::Spec;
-use crate::argo::releases::Release;
+use crate::argo::revert::LastDeploy;
 
 const PAUSE: &str = "this pause";
 const ID: u64 = 7;
@@ -72,6 +72,7 @@ fn at(percent: u32) -> Case {
         is_aborted: false,
         is_paused_by_user: false,
         is_finishing: false,
+        pause_ahead: None,
         pause: Some(PAUSE.to_owned()),
         plan: Ok(RolloutPlan::default()),
     };
@@ -387,4 +388,126 @@ fn user_pause_blocks_progress() {
     case.expect(None, &["Paused"]);
     let message = &decide(&case.argo, &case.service).events[0].message;
     assert!(message.contains("set spec.paused to false"), "{message}");
+}
+
+/// Returns a case in which `old` replaced `new` some minutes ago, and Argo is bringing `new` back.
+fn reverting(minutes: u64) -> Case {
+    let mut case = at(0);
+    case.argo.hashes.insert("new".to_owned(), "new".to_owned());
+    case.service.last_deploy = Some(LastDeploy {
+        replaced: "new".to_owned(),
+        age: Duration::from_secs(60 * minutes),
+    });
+    case
+}
+
+fn start(is_revert: bool) -> Option<Action> {
+    Some(Action::Start(Box::new(RolloutPlan {
+        is_revert,
+        ..RolloutPlan::default()
+    })))
+}
+
+#[test]
+fn only_a_revert_during_an_incident_skips_steps() {
+    reverting(59).expect(start(true), &[]);
+
+    let mut late = reverting(61);
+    late.expect(start(false), &[]);
+    late.service.status.alarms.push(Alarm {
+        kind: AlarmKind::HighErrorRate.into(),
+        ..Alarm::default()
+    });
+    late.expect(start(true), &[]);
+
+    let mut rebuilt = reverting(1);
+    rebuilt.argo.hashes.insert("new".into(), "other".into());
+    rebuilt.expect(start(false), &[]);
+
+    let mut rolled_back = reverting(1).with(RolloutState::RolledBack);
+    rolled_back.service.status.groups[1].set_state(GroupState::RolledBack);
+    rolled_back.expect(Some(Action::AbortArgo), &["RolledBack"]);
+    rolled_back.argo.pause = Some("a later pause".to_owned());
+    rolled_back.expect(start(false), &[]);
+}
+
+#[test]
+fn revert_does_not_wait_for_a_pending_pod_if_more_requests_are_failing_now() {
+    let mut case = reverting(1).moved_to("old", "new");
+    case.argo.pause_ahead = Some(1);
+    case.service.status.groups[1].ready = 2;
+    let totals = |errors| ServiceTotals {
+        requests: 100,
+        errors,
+        ..ServiceTotals::default()
+    };
+
+    case.service.status.totals = Some(totals(10));
+    case.expect(None, &["Waiting"]);
+    case.service.status.totals = Some(totals(50));
+    case.expect(Some(Action::SkipToPause(1)), &[]);
+
+    // After `promote --full`, Argo never pauses.
+    (case.argo.pause_ahead, case.argo.is_finishing) = (None, true);
+    case.expect(start(true), &[]);
+}
+
+#[test]
+fn argo_resumes_as_soon_as_a_revert_passes() {
+    let mut case = at(100).with(RolloutState::Completed);
+    case.service.status.groups[0].set_state(GroupState::RolledBack);
+    case.expect(Some(Action::ResumeArgo), &["Completed"]);
+}
+
+#[test]
+fn release_that_argo_abandons_is_torn_down_unless_it_is_the_fallback() {
+    let mut case = at(100).moved_to("new", "new");
+    case.service.status.groups[0].set_state(GroupState::Standby);
+    case.expect(Some(Action::TearDownAbandoned("old".to_owned())), &[]);
+
+    case.service.status.groups[1].ready = 0;
+    case.expect(None, &[]);
+}
+
+#[test]
+fn last_deploy_is_read_from_the_history() {
+    let route = |weights: &[(&str, u32)]| Route {
+        weights: Vec::from_iter(weights.iter().map(|&(group, percent)| GroupWeight {
+            group: group.to_owned(),
+            basis_points: 100 * percent,
+        })),
+        ..Route::default()
+    };
+    // The changes are a minute apart, and the last was a minute ago.
+    let last_deploy = |steps: &[(ChangeKind, &[(&str, u32)])]| {
+        let at = |minute: usize| UNIX_EPOCH + Duration::from_secs(60 * minute as u64);
+        let mut before = route(&[("v41", 100)]);
+        let mut history = Vec::new();
+        for (minute, (kind, weights)) in steps.iter().enumerate() {
+            let change = RouteChange {
+                at: Some(at(minute).into()),
+                kind: (*kind).into(),
+                before: Some(std::mem::replace(&mut before, route(weights))),
+                after: Some(route(weights)),
+                ..RouteChange::default()
+            };
+            history.insert(0, change);
+        }
+        let found = LastDeploy::find(&history, at(steps.len()))?;
+        Some((found.replaced, found.age.as_secs() / 60))
+    };
+
+    let canary = (ChangeKind::Canary, &[("v41", 10), ("v42", 90)][..]);
+    let shipped = (ChangeKind::Switch, &[("v42", 100)][..]);
+    assert_eq!(last_deploy(&[canary]), None);
+    assert_eq!(last_deploy(&[canary, shipped]), Some(("v41".into(), 1)));
+    assert_eq!(last_deploy(&[shipped]), Some(("v41".into(), 1)));
+
+    let next = (ChangeKind::Canary, &[("v42", 99), ("v43", 1)][..]);
+    let undone = (ChangeKind::Rollback, &[("v42", 100)][..]);
+    let history = [shipped, next, undone];
+    assert_eq!(last_deploy(&history), Some(("v41".into(), 3)));
+
+    let forced_back = (ChangeKind::Switch, &[("v41", 100)][..]);
+    assert_eq!(last_deploy(&[shipped, forced_back]), None);
 }
