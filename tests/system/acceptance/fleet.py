@@ -266,35 +266,78 @@ def bad_from_the_start(fixture):
     fleet = under_load(fixture)
     fleet.inject("--fail 30%")
     fleet.run(expected=ROLLED_BACK)
-    require(len(fleet.running_on(OLD)) == fleet.size, "an old instance was stopped")
-    fleet.run("--back")
     fleet.require_rolled_back()
 
 
-def bad_at(machine, expected, fixture):
-    """Breaks the new release when it reaches its nth machine, and then goes back."""
-    fleet = under_load(fixture)
+def deploy_until(fleet, machine):
+    """Starts the script, and returns the new release's share once it reaches its nth machine."""
     fleet.launch()
     share = ALL * machine // (fleet.size + 1)
 
     def has_share():
         require(not fleet.has_exited(), "the script exited while the release was healthy")
-        return fixture.weights().get(NEW) == share
+        return fleet.fixture.weights().get(NEW) == share
 
     until(f"{share / 100}%", 15 * MINUTE, has_share)
+    return share
+
+
+def bad_at(machine, fixture):
+    """Breaks the new release when it reaches its nth machine. The script goes back by itself."""
+    fleet = under_load(fixture)
+    share = deploy_until(fleet, machine)
     fleet.inject("--fail 30%")
-    code = fleet.wait()
-    require(code == expected, f"the script exited with {code}, not {expected}")
-    if expected == HELD:
-        require(fixture.weights()[NEW] == share, "the bake moved traffic to a shrunken release")
+
+    def is_going_back():
+        for alarm in fleet.status()["alarms"]:
+            require("--report-only" not in str(alarm), f"an alarm says {alarm}")
+        return fixture.weights().get(NEW, 0) < share or fleet.has_exited()
+
+    until("traffic moves back", 10 * MINUTE, is_going_back)
 
     # From here on, a request can only fail because of how we go back.
     fleet.inject("")
     time.sleep(5)
     failed = fixture.failed
-    fleet.run("--back")
+    code = fleet.wait()
+    require(code == ROLLED_BACK, f"the script exited with {code}")
     fleet.require_rolled_back()
     require_no_failures(fixture, since=failed)
+
+
+def shared_outage(fixture):
+    """Both releases fail, so going back wouldn't help."""
+    fleet = under_load(fixture)
+    share = deploy_until(fleet, 4)
+    with fleet.lock:
+        for _, process in fleet.running.values():
+            print("--fail 30%", file=process.stdin, flush=True)
+
+    code = fleet.wait()
+    require(code == HELD, f"the script exited with {code}")
+    require(fixture.weights()[NEW] == share, "the script went back")
+
+
+def useless(fixture):
+    """After the first machine, going back replaces all but one of the rest at once."""
+    fleet = Fleet(fixture, size=6, bake=UNANALYZED_BAKE)
+    fleet.run()
+    fleet.inject("--fail 100%")
+    fixture.call(rate=int(RATE * fleet.serving))
+
+    def advice():
+        return [alarm["advice"] for alarm in fleet.status()["alarms"] if alarm["advice"]]
+
+    until("an alarm says to use --back", MINUTE, lambda: "--back" in "".join(advice()[:1]))
+
+    # The instances that stop early have no successes to lose.
+    fleet.serving = 1
+    fleet.run("--back")
+    fleet.require_rolled_back()
+    history = fixture.registry.json(f"history {fixture.service}")
+    shifts = sum(change["kind"] == "shift" for change in history)
+    require(shifts <= 2, f"going back took {shifts} shifts")
+    return f"{shifts} shifts"
 
 
 def overloaded(fixture):
@@ -357,7 +400,9 @@ CHECKS = {
     "fleet-batches": partial(healthy, size=5, spares=2, batch=2),
     "fleet-interrupted": interrupted,
     "fleet-bad-at-1": bad_from_the_start,
-    "fleet-bad-at-2": partial(bad_at, 2, ROLLED_BACK),
-    "fleet-bad-at-4": partial(bad_at, 4, HELD),
-    "fleet-bad-at-6": partial(bad_at, 6, HELD),
+    "fleet-bad-at-2": partial(bad_at, 2),
+    "fleet-bad-at-4": partial(bad_at, 4),
+    "fleet-bad-at-6": partial(bad_at, 6),
+    "fleet-shared-outage": shared_outage,
+    "fleet-useless": useless,
 }
