@@ -31,7 +31,6 @@ async fn keep_reporting(cluster: &Cluster, replica: u64, role: &str, requests: u
     loop {
         let reports = LoadReports {
             loads: loads.to_vec(),
-            ..LoadReports::default()
         };
         watch.send(RequestKind::LoadReports(reports)).await;
         tokio::time::sleep(Duration::from_millis(500)).await;

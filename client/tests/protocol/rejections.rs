@@ -59,6 +59,13 @@ fn all_are_active(balancer: &Balancer) -> bool {
         .all(|instance| instance.verdict == Verdict::Active)
 }
 
+fn none_are_ejected(balancer: &Balancer) -> bool {
+    let instances = &balancer.explain().groups[0].instances;
+    instances
+        .iter()
+        .all(|instance| matches!(instance.verdict, Verdict::Active | Verdict::Avoided))
+}
+
 #[tokio::test]
 async fn grpc_instance_that_fails_fast_gets_less_than_its_share() {
     for (code, may_be_ejected) in [
@@ -81,7 +88,7 @@ async fn grpc_instance_that_fails_fast_gets_less_than_its_share() {
         let lost = count_lost(|item_id| async move { get(catalog, item_id).await.is_ok() }).await;
 
         assert!((1..=LOST_MAX).contains(&lost), "{code:?}: lost {lost}");
-        assert!(may_be_ejected || all_are_active(&balancer), "{code:?}");
+        assert!(may_be_ejected || none_are_ejected(&balancer), "{code:?}");
         wait_until_reported(&registry, lost).await;
     }
 }

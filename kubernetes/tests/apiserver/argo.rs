@@ -115,7 +115,10 @@ pub(crate) async fn each_argo_pause_starts_one_rollout(plane: &ControlPlane) {
         .wait_for_instances("catalog", &["new-3 Ready", "old-1 Draining"])
         .await;
     let rollback = RollbackTarget::new("catalog", Undo::LastGroup);
-    let error = operator.rollback(&[rollback], &options).await.unwrap_err();
+    let error = operator
+        .rollback(&[rollback], &options)
+        .await
+        .expect_err("should be rejected");
     assert!(
         error.to_string().contains("revert to the last good"),
         "{error}"

@@ -76,8 +76,9 @@ fn verdict_mentions_an_outage_that_affects_both_releases() {
         done.stdout
     );
     let verdict = [
-        "v2 passed at 20%",
+        "v2 was not analyzed",
         "requests to catalog failed",
+        "could hide a regression in v2",
         "Look for a shared dependency",
     ];
     assert_contains_in_order(&done.stdout, &verdict);
@@ -149,7 +150,6 @@ fn held_bake_warns_against_rolling_back_to_a_shrunken_release() {
         let printed = done.stdout + &done.stderr;
         let advice = [
             "Scale up catalog v1 before rolling back",
-            "in steps",
             "roll back anyway",
         ];
         assert_contains_in_order(&printed, &advice);

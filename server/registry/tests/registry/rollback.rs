@@ -267,10 +267,7 @@ fn first_release_cannot_be_rolled_back() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     for undo in [Undo::Group(None), undo_group("v1")] {
         let (_, choices) = rollback_blocked(world.rejected(&rollback("s", undo)));
-        assert_eq!(
-            choices,
-            ["Start some and try again. To see the releases: Status s "]
-        );
+        assert_eq!(choices, ["To see the releases: Status s "]);
     }
     let unknown = world.rejected(&rollback("s", undo_group("v9")));
     assert_eq!(

@@ -143,6 +143,19 @@ fn rerun_finishes_a_job_canceled_at_any_line() {
 }
 
 #[test]
+fn withdrawn_name_can_be_reused_once_the_next_deploy_has_cleaned_it_up() {
+    let mut team = canceled_after(1);
+    team.apply(&Intervention::Switch("blue").command());
+    assert_eq!(team.state("green"), Some(GroupState::Withdrawn));
+
+    assert_eq!(deploy(&mut team, "v3", Build::Good, false), Line::Succeeded);
+    assert_eq!(
+        deploy(&mut team, "green", Build::Good, false),
+        Line::Succeeded
+    );
+}
+
+#[test]
 fn first_deploy_succeeds_without_analysis() {
     let mut team = Team::new("blue");
     assert_eq!(run_script(&mut team, "blue", false), Line::Succeeded);

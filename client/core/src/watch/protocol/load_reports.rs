@@ -143,7 +143,7 @@ pub(super) fn in_flight_report(watched: &WatchedService) -> Option<Request> {
         })
         .collect();
 
-    (!loads.is_empty()).then(|| Request::LoadReports(wire::LoadReports { loads }))
+    (!loads.is_empty()).then_some(Request::LoadReports(wire::LoadReports { loads }))
 }
 
 fn instances_to_wire(report: &GroupReport) -> Vec<wire::InstanceLoad> {

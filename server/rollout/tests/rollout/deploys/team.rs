@@ -235,6 +235,11 @@ impl Team {
                 !self.undeployed.contains(name) || group.rolled_back_by.is_some(),
                 "the next build, {name}, was torn down"
             );
+
+            // A teardown frees the name, unless the release was rolled back.
+            if group.rolled_back_by.is_none() {
+                self.known_bad.remove(name);
+            }
             self.stop(name);
         }
     }
