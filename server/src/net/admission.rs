@@ -25,6 +25,7 @@ pub(crate) mod request_metrics;
 pub(crate) mod respond;
 pub(crate) mod response_body;
 pub(crate) mod stack;
+mod stream_buffer;
 mod throttle_identity;
 mod unknown_fields;
 pub(crate) mod unsent;

@@ -148,11 +148,13 @@ impl Session {
                     self.has_new_routes = true;
                     return Some(Ok(KeepaliveResponse { going_away: true, ..self.build_notice() }));
                 }
-                request = self.requests.message() => {
-                    let Ok(Some(request)) = request else { return None };
-                    let requests = self.collect_batch(request);
-                    self.renew(requests).await;
-                }
+                request = self.requests.message() => match request.transpose()? {
+                    Ok(request) => {
+                        let requests = self.collect_batch(request);
+                        self.renew(requests).await;
+                    }
+                    Err(status) => self.responses.push_back(Err(status)),
+                },
                 // Streams without leases ignore notices, so that a client can't open thousands of
                 // empty streams that wake on every change.
                 Ok(()) = self.notices.changed(), if has_leases => {

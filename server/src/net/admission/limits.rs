@@ -136,8 +136,7 @@ pub(crate) const HEADERS_MAX: usize = 64;
 /// Maximum size of a streamed message, enough for 10,000 leases with maximum-length names.
 pub(crate) const REQUEST_BYTES_MAX: usize = 4 << 20;
 
-/// Maximum size of a unary change. Kept small because the body is buffered before the quota is
-/// charged.
+/// Maximum size of a unary change.
 pub(crate) const CHANGE_REQUEST_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum size of a read-only unary request. The largest valid request contains 64 names.
@@ -158,10 +157,10 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 // === Per-identity limits ===
 
 /// Request bytes per unit of quota weight. A unary request weighs `1 + size / BYTES_PER_WEIGHT`.
-pub(crate) const BYTES_PER_WEIGHT: usize = 512;
+const BYTES_PER_WEIGHT: usize = 512;
 
 /// Cap on a single request's weight, so that a large request leaves room for others.
-pub(crate) const WEIGHT_MAX: usize = 1_024;
+const WEIGHT_MAX: usize = 1_024;
 
 /// Maximum total weight of in-flight unary requests, including queued ones.
 pub(crate) const IN_FLIGHT_WEIGHT_MAX: usize = 8_192;
@@ -185,6 +184,10 @@ pub(crate) const STREAM_SUBSCRIPTIONS: usize = 8;
 /// are expensive because they repeatedly query every replica.
 pub(crate) const ACKS_SUBSCRIPTIONS: usize = 64;
 
+/// An identity may open one keepalive stream for this many subscriptions in its quota. A stream
+/// uses about 11 KiB.
+pub(crate) const SUBSCRIPTIONS_PER_KEEPALIVE_STREAM: usize = 16;
+
 /// Maximum number of requests per identity that can collect acks concurrently. Each request holds a
 /// list of all callers in memory.
 pub(crate) const ACK_COLLECTIONS_MAX: usize = 32;
@@ -196,6 +199,11 @@ pub(crate) const LEASES_MAX: usize = 3 * INSTANCES_MAX;
 /// Maximum number of tasks that one identity can have in Tokio's run queue. With a lower limit,
 /// fewer responses would be batched into each socket write.
 pub(crate) const RUNNABLE_TASKS_MAX: usize = 64;
+
+/// Returns the quota weight of a unary request of this size.
+pub(crate) fn request_weight(bytes: usize) -> usize {
+    (1 + bytes / BYTES_PER_WEIGHT).min(WEIGHT_MAX)
+}
 
 /// Returns the per-identity subscription limit. One identity's subscriptions may use half of the
 /// memory limit, up to 1 GiB.

@@ -20,6 +20,7 @@ use trimtab_tls::Identity;
 use crate::auth::client_connection::ClientConnection;
 use crate::net::admission::limits::{
     ACK_COLLECTIONS_MAX, IN_FLIGHT_WEIGHT_MAX, LEASES_MAX, RUNNABLE_TASKS_MAX, RUNNING_WEIGHT_MAX,
+    SUBSCRIPTIONS_PER_KEEPALIVE_STREAM,
 };
 use crate::net::admission::rejection::AdmissionError;
 
@@ -30,7 +31,7 @@ use crate::net::admission::rejection::AdmissionError;
 #[derive(Debug)]
 pub(crate) struct Quota {
     /// Current usage, indexed by [`Resource`].
-    used: [AtomicUsize; 3],
+    used: [AtomicUsize; 4],
     subscriptions_max: usize,
     /// Limits the total weight of running changes and long reads.
     running: Semaphore,
@@ -44,6 +45,8 @@ pub(crate) enum Resource {
     Requests,
     Subscriptions,
     Leases,
+    /// Counted apart from subscriptions, so that a service's callers can't starve its instances.
+    KeepaliveStreams,
 }
 
 /// A reservation against a quota, released on drop.
@@ -112,6 +115,10 @@ impl Quota {
                 (max, AdmissionError::SubscriptionQuota(max))
             }
             Resource::Leases => (LEASES_MAX, AdmissionError::LeaseQuota(LEASES_MAX)),
+            Resource::KeepaliveStreams => {
+                let max = self.subscriptions_max / SUBSCRIPTIONS_PER_KEEPALIVE_STREAM;
+                (max, AdmissionError::KeepaliveQuota(max))
+            }
         };
 
         let add = |used: usize| used.checked_add(amount).filter(|sum| *sum <= max);
@@ -129,8 +136,12 @@ impl Permit {
     /// Creates an empty permit against the requesting client's quota, for a stream to resize as
     /// needed.
     pub(crate) fn for_stream(request: &Extensions, resource: Resource) -> Permit {
+        Permit::empty(request.get().cloned(), resource)
+    }
+
+    pub(super) fn empty(quota: Option<Arc<Quota>>, resource: Resource) -> Permit {
         Permit {
-            quota: request.get().cloned(),
+            quota,
             resource,
             amount: 0,
         }
@@ -253,6 +264,17 @@ mod tests {
         second.resize(2).expect("free again");
         drop(first);
         subscribe("cart", 8).expect("free again");
+    }
+
+    #[test]
+    fn keepalive_streams_have_their_own_limit() {
+        let quota = service(&Quotas::new(2 * SUBSCRIPTIONS_PER_KEEPALIVE_STREAM), "cart");
+        let open = || Permit::acquire(&quota, Resource::KeepaliveStreams, 1);
+        let _watches = Permit::acquire(&quota, Resource::Subscriptions, quota.subscriptions_max)
+            .expect("free");
+
+        let _streams = [open(), open()].map(|permit| permit.expect("free"));
+        assert_eq!(open().err(), Some(AdmissionError::KeepaliveQuota(2)));
     }
 
     #[test]

@@ -41,9 +41,19 @@ pub enum AdmissionError {
     #[error("exceeded this replica's limit of {0} subscriptions per identity; try another replica")]
     SubscriptionQuota(usize),
     #[error(
+        "a message of {0} bytes doesn't fit in this identity's subscription quota; close unused \
+         streams, or try another replica"
+    )]
+    MessageQuota(usize),
+    #[error(
         "exceeded this replica's limit of {0} leases per identity; close unused keepalive streams"
     )]
     LeaseQuota(usize),
+    #[error(
+        "exceeded this replica's limit of {0} keepalive streams per identity; close unused streams, \
+         or try another replica"
+    )]
+    KeepaliveQuota(usize),
     #[error(
         "this replica is near its memory limit and is rejecting new callers; try another replica"
     )]
@@ -93,10 +103,12 @@ impl From<AdmissionError> for Status {
             AdmissionError::TooLarge(_) => ("too_large", Status::out_of_range(message)),
             AdmissionError::Incomplete => ("incomplete", Status::unavailable(message)),
             AdmissionError::RequestQuota => ("request_quota", with_pushback(exhausted(message))),
-            AdmissionError::SubscriptionQuota(_) => {
+            AdmissionError::SubscriptionQuota(_) | AdmissionError::MessageQuota(_) => {
                 ("subscription_quota", with_pushback(exhausted(message)))
             }
-            AdmissionError::LeaseQuota(_) => ("lease_quota", with_pushback(exhausted(message))),
+            AdmissionError::LeaseQuota(_) | AdmissionError::KeepaliveQuota(_) => {
+                ("lease_quota", with_pushback(exhausted(message)))
+            }
             AdmissionError::Overload => ("overload", with_pushback(exhausted(message))),
         };
 

@@ -1,10 +1,12 @@
-//! Middleware that buffers unary request bodies, enforcing a size limit and a timeout.
+//! Middleware that charges request bodies to the client's quota before reading them, and buffers
+//! unary ones with a size limit and a timeout.
 //!
 //! tonic decodes a message first and then waits for the stream to end. Without this middleware, a
 //! client could leave streams open to pin thousands of decoded messages in memory. A decoded
 //! message can be up to 200 times its encoded size.
 
 use std::mem;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -22,9 +24,12 @@ use crate::net::admission::connection::ClassifiedRequest;
 use crate::net::admission::decoded_size::{self, Shape};
 use crate::net::admission::limits::{
     CHANGE_REQUEST_BYTES_MAX, JSON_REQUEST_BYTES_MAX, READ_REQUEST_BYTES_MAX, REQUEST_TIMEOUT,
+    request_weight,
 };
 use crate::net::admission::methods::{Api, Kind, Method};
+use crate::net::admission::quota::{Permit, Quota, Resource};
 use crate::net::admission::rejection::AdmissionError;
+use crate::net::admission::stream_buffer::ChargedBody;
 use crate::net::admission::unknown_fields;
 
 /// The model used to estimate the decoded size of any unary request. It allows 8,192 fields, and
@@ -62,7 +67,8 @@ where
         } = call;
         let (head, body) = request.into_parts();
         Box::pin(async move {
-            let request = Request::from_parts(head, limit_body(body, method).await?);
+            let body = limit_body(body, method, connection.quota.clone()).await?;
+            let request = Request::from_parts(head, body);
             let call = ClassifiedRequest {
                 connection,
                 method,
@@ -73,20 +79,38 @@ where
     }
 }
 
-async fn limit_body<B>(body: B, method: &Method) -> Result<Body, Status>
+async fn limit_body<B>(body: B, method: &Method, quota: Option<Arc<Quota>>) -> Result<Body, Status>
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
 {
+    let permit = |resource| Permit::empty(quota.clone(), resource);
     let received = match (method.api, method.kind) {
         (Api::Get | Api::Put | Api::Delete, _) => return Ok(Body::empty()),
-        (Api::Post, _) => read_all(body, JSON_REQUEST_BYTES_MAX, 0, |_| Ok(())).await?,
-        (Api::Grpc, Kind::Lookup | Kind::LongRead | Kind::Follow) => {
-            read(body, READ_REQUEST_BYTES_MAX).await?
+        (Api::Post, _) => {
+            let content_length = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+            let length = |received: &[u8]| Ok(content_length.max(received.len()));
+            read_all(
+                body,
+                JSON_REQUEST_BYTES_MAX,
+                permit(Resource::Requests),
+                length,
+            )
+            .await?
         }
-        (Api::Grpc, Kind::Change) => read(body, CHANGE_REQUEST_BYTES_MAX).await?,
+        (Api::Grpc, Kind::Lookup | Kind::LongRead | Kind::Follow) => {
+            read(body, READ_REQUEST_BYTES_MAX, permit(Resource::Requests)).await?
+        }
+        (Api::Grpc, Kind::Change) => {
+            read(body, CHANGE_REQUEST_BYTES_MAX, permit(Resource::Requests)).await?
+        }
         // Streams aren't buffered. Their decoders limit the size of each message instead.
         (Api::Grpc, Kind::Subscription(_) | Kind::Keepalive | Kind::Stream | Kind::Peer) => {
-            return Ok(Body::new(body));
+            let body = Body::new(body);
+            if quota.is_none() {
+                return Ok(body);
+            }
+            let charged = ChargedBody::new(body, permit(Resource::Subscriptions));
+            return Ok(Body::new(charged));
         }
     };
 
@@ -102,11 +126,11 @@ where
 }
 
 /// Reads and validates a unary gRPC body, returning the message with its frame header.
-async fn read<B>(body: B, bytes_max: usize) -> Result<Bytes, Status>
+async fn read<B>(body: B, bytes_max: usize, permit: Permit) -> Result<Bytes, Status>
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
-    let received = read_all(body, bytes_max, FRAME_HEADER_BYTES, check_one_message).await?;
+    let received = read_all(body, bytes_max, permit, declared_length).await?;
     if let Some(message) = uncompressed_message(&received) {
         decoded_size::check(message, &REQUEST_SHAPE)?;
     }
@@ -122,42 +146,52 @@ fn uncompressed_message(frame: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Buffers a body of up to `header_bytes + bytes_max` bytes, calling `check` on the accumulated
-/// data after each frame.
+/// Buffers a body, holding its weight in `permit` until it's complete.
+///
+/// `length` returns the payload's expected length, given the data received so far.
 async fn read_all<B>(
     mut body: B,
     bytes_max: usize,
-    header_bytes: usize,
-    check: fn(&[u8]) -> Result<(), Status>,
+    mut permit: Permit,
+    length: impl Fn(&[u8]) -> Result<usize, Status>,
 ) -> Result<Bytes, Status>
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
-    let mut received = Vec::new();
-    let reading = async {
-        while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
-            received.extend_from_slice(&frame.into_data().unwrap_or_default());
-            if received.len() > header_bytes + bytes_max {
+    let reading = async move {
+        let mut received = Vec::new();
+        loop {
+            let bytes = length(&received)?;
+            if bytes > bytes_max {
                 return Err(Status::from(AdmissionError::TooLarge(bytes_max)));
             }
-            check(&received)?;
+            permit.resize(request_weight(bytes))?;
+
+            let Some(frame) = body.frame().await else {
+                return Ok(received.into());
+            };
+            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
+            received.extend_from_slice(&frame.into_data().unwrap_or_default());
         }
-        Ok(())
     };
 
     let result = timeout(REQUEST_TIMEOUT, reading).await;
-    result.map_err(|_| AdmissionError::Incomplete)??;
-    Ok(received.into())
+    result.map_err(|_| AdmissionError::Incomplete)?
 }
 
-fn check_one_message(received: &[u8]) -> Result<(), Status> {
-    match received.split_first_chunk::<FRAME_HEADER_BYTES>() {
-        Some(([_, length @ ..], rest)) if rest.len() > u32::from_be_bytes(*length) as usize => Err(
-            Status::invalid_argument("unary request contains more than one message"),
-        ),
-        _ => Ok(()),
+/// Returns the length in a unary request's frame header, or 0 until the header has arrived.
+fn declared_length(received: &[u8]) -> Result<usize, Status> {
+    let Some(([_, length @ ..], message)) = received.split_first_chunk::<FRAME_HEADER_BYTES>()
+    else {
+        return Ok(0);
+    };
+
+    let length = u32::from_be_bytes(*length) as usize;
+    if message.len() > length {
+        let message = "unary request contains more than one message";
+        return Err(Status::invalid_argument(message));
     }
+    Ok(length)
 }
 
 #[cfg(test)]
@@ -178,7 +212,8 @@ mod tests {
     async fn code(sent: Vec<u8>, is_complete: bool, bytes_max: usize) -> Code {
         let frames = stream::iter([Ok::<_, Status>(Frame::data(Bytes::from(sent)))]);
         let frames = frames.chain(stream::pending().take(usize::from(!is_complete)));
-        let read = read(StreamBody::new(frames), bytes_max).await;
+        let permit = Permit::empty(None, Resource::Requests);
+        let read = read(StreamBody::new(frames), bytes_max, permit).await;
         read.map_or_else(|status| status.code(), |_| Code::Ok)
     }
 

@@ -39,7 +39,7 @@ pub(crate) fn stack(
         // Authorize first, so that unauthorized request bodies are never read.
         .layer_fn(|inner| Filter::new(inner, authorize))
         .layer_fn(|inner| Filter::new(inner, shed_new_callers))
-        // Read the body before charging the quota, because a request's weight depends on its size.
+        // Each of these layers charges the quota: one while the body arrives, and one from then on.
         .layer_fn(LimitBody)
         .layer_fn(ThrottleIdentity)
         .service(routes)

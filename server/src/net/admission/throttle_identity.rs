@@ -17,7 +17,7 @@ use tower::Service;
 use crate::auth::access::Access;
 use crate::net::admission::connection::ClassifiedRequest;
 use crate::net::admission::limits::{
-    ACKS_SUBSCRIPTIONS, BYTES_PER_WEIGHT, LONG_READ_WEIGHT, STREAM_SUBSCRIPTIONS, WEIGHT_MAX,
+    ACKS_SUBSCRIPTIONS, LONG_READ_WEIGHT, STREAM_SUBSCRIPTIONS, SUBSCRIPTION_BYTES, request_weight,
 };
 use crate::net::admission::methods::Kind;
 use crate::net::admission::quota::{Permit, Quota, Resource};
@@ -72,10 +72,9 @@ where
 {
     // A unary request holds its permit until the response is ready. A stream holds its permit until
     // the stream closes.
-    let subscriptions = match kind {
+    let (resource, amount) = match kind {
         Kind::Lookup | Kind::LongRead | Kind::Change | Kind::Peer => {
-            let bytes = request.body().size_hint().lower() as usize;
-            let weight = (1 + bytes / BYTES_PER_WEIGHT).min(WEIGHT_MAX);
+            let weight = request_weight(request.body().size_hint().lower() as usize);
             let _in_progress = Permit::acquire(&quota, Resource::Requests, weight)?;
 
             let _running = match kind {
@@ -85,18 +84,31 @@ where
             };
             return inner.call(request).await.map_err(never);
         }
-        Kind::Subscription(_) | Kind::Stream => STREAM_SUBSCRIPTIONS,
-        Kind::Follow => ACKS_SUBSCRIPTIONS,
-        Kind::Keepalive => 0,
+        Kind::Subscription(_) | Kind::Stream => (Resource::Subscriptions, STREAM_SUBSCRIPTIONS),
+        Kind::Follow => (Resource::Subscriptions, ACKS_SUBSCRIPTIONS),
+        Kind::Keepalive => (Resource::KeepaliveStreams, 1),
     };
-    let permit = Permit::acquire(&quota, Resource::Subscriptions, subscriptions)?;
+
+    // A stream also keeps its headers in memory, although ordinary ones are too small to count.
+    let headers = request.headers().iter();
+    let header_bytes: usize = headers
+        .map(|(name, value)| name.as_str().len() + value.len())
+        .sum();
+    let permits = [
+        Permit::acquire(&quota, resource, amount)?,
+        Permit::acquire(
+            &quota,
+            Resource::Subscriptions,
+            header_bytes / SUBSCRIPTION_BYTES,
+        )?,
+    ];
 
     // Pass the quota to the handler so that it can charge for the stream's subscriptions or leases.
     request.extensions_mut().insert(quota);
     let Ok(response) = inner.call(request).await;
     Ok(response.map(|body| {
         Body::new(body.map_frame(move |frame| {
-            let _permit = &permit;
+            let _permits = &permits;
             frame
         }))
     }))
