@@ -1,6 +1,7 @@
 //! Per-replica request counts from each release to each of its dependencies.
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use trimtab_proto::internal::v1::{DependencyRequests, DependencyTotals};
@@ -61,6 +62,8 @@ pub enum Selection<'a> {
 #[derive(Debug, Default)]
 pub struct Dependencies {
     entries: HashMap<(Source, ServiceName), DependencyTraffic>,
+    /// The number of entries that each reporter has added.
+    counts: HashMap<Arc<str>, usize>,
     /// Monotonic time at which expired entries were last removed.
     swept_at: Duration,
 }
@@ -68,6 +71,8 @@ pub struct Dependencies {
 /// The requests from one source to one service.
 #[derive(Debug, Default)]
 struct DependencyTraffic {
+    /// The caller that first reported this dependency.
+    reporter: Arc<str>,
     total: Requests,
     /// Recent reports, oldest first.
     window: VecDeque<Slot>,
@@ -173,10 +178,12 @@ impl Requests {
 impl Dependencies {
     /// Records requests reported at `now`, a monotonic time.
     ///
-    /// New dependencies are ignored while the table holds [`DEPENDENCIES_MAX`] entries.
+    /// Once the table holds [`DEPENDENCIES_MAX`] entries, a new dependency replaces one from the
+    /// reporter that has the most. It's ignored if `reporter` already has an equal share.
     pub fn record(
         &mut self,
         now: Duration,
+        reporter: &str,
         source: &Source,
         service: &ServiceName,
         requests: Requests,
@@ -184,11 +191,46 @@ impl Dependencies {
         if now >= self.swept_at + LOAD_WINDOW {
             self.sweep(now);
         }
+        if requests.requests == 0 {
+            return;
+        }
 
         let key = (source.clone(), service.clone());
-        let has_room = self.entries.len() < DEPENDENCIES_MAX || self.entries.contains_key(&key);
-        if requests.requests > 0 && has_room {
-            self.entries.entry(key).or_default().record(now, requests);
+        if let Some(entry) = self.entries.get_mut(&key) {
+            entry.record(now, requests);
+            return;
+        }
+
+        if self.entries.len() >= DEPENDENCIES_MAX {
+            let count = self.counts.get(reporter).copied().unwrap_or(0);
+            if count >= DEPENDENCIES_MAX / self.counts.len().max(1) {
+                return;
+            }
+            self.evict();
+        }
+
+        let count = self.counts.entry(reporter.into());
+        let mut entry = DependencyTraffic {
+            reporter: Arc::clone(count.key()),
+            ..DependencyTraffic::default()
+        };
+        *count.or_default() += 1;
+        entry.record(now, requests);
+        self.entries.insert(key, entry);
+    }
+
+    /// Removes one dependency of the reporter that has the most.
+    fn evict(&mut self) {
+        let largest = self.counts.iter_mut().max_by_key(|(_, count)| **count);
+        let Some((reporter, count)) = largest else {
+            return;
+        };
+
+        let mut owned = self
+            .entries
+            .extract_if(|_, entry| entry.reporter == *reporter);
+        if owned.next().is_some() {
+            *count -= 1;
         }
     }
 
@@ -197,8 +239,13 @@ impl Dependencies {
         self.swept_at = now;
         self.entries.retain(|_, entry| {
             let newest_slot = entry.window.back();
-            newest_slot.is_some_and(|slot| slot.start + RETENTION > now)
+            let is_recent = newest_slot.is_some_and(|slot| slot.start + RETENTION > now);
+            if !is_recent && let Some(count) = self.counts.get_mut(&entry.reporter) {
+                *count -= 1;
+            }
+            is_recent
         });
+        self.counts.retain(|_, count| *count > 0);
     }
 
     /// Returns the dependency totals to include in a poll response.

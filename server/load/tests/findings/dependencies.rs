@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trimtab_load::dependencies::{Dependencies, Requests, Selection, Source};
+use trimtab_load::dependencies::{DEPENDENCIES_MAX, Dependencies, Requests, Selection, Source};
 use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::LoadResponse;
@@ -22,7 +22,13 @@ fn record(dependencies: &mut Dependencies, caller: &str, callee: &str, requests:
         errors,
         ..Load::default()
     });
-    dependencies.record(Duration::ZERO, &source, &callee.parse().unwrap(), requests);
+    dependencies.record(
+        Duration::ZERO,
+        caller,
+        &source,
+        &callee.parse().unwrap(),
+        requests,
+    );
 }
 
 #[test]
@@ -35,6 +41,33 @@ fn ten_thousand_services_can_each_have_ten_dependencies() {
 
     let tracked = dependencies.messages(Duration::ZERO, Selection::AllRecent);
     assert_eq!(tracked.len(), 100_000);
+}
+
+#[test]
+fn caller_that_fills_the_table_makes_room_for_others() {
+    let mut dependencies = Dependencies::default();
+    record(&mut dependencies, "early", "db", 1, 0);
+    let flood = |dependencies: &mut Dependencies| {
+        for number in 0..DEPENDENCIES_MAX {
+            record(dependencies, "flood", &format!("s{number}"), 1, 0);
+        }
+    };
+
+    flood(&mut dependencies);
+    for number in 0..100 {
+        record(&mut dependencies, "late", &format!("s{number}"), 1, 0);
+    }
+    flood(&mut dependencies);
+
+    let tracked = dependencies.messages(Duration::ZERO, Selection::AllRecent);
+    let count = |caller| {
+        tracked
+            .iter()
+            .filter(|row| row.caller_service == caller)
+            .count()
+    };
+    assert_eq!(tracked.len(), DEPENDENCIES_MAX);
+    assert_eq!(["early", "late"].map(count), [1, 100]);
 }
 
 #[test]

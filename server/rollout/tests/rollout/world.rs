@@ -318,7 +318,7 @@ impl World {
         );
         self.replicas[1]
             .dependencies
-            .record(now, &source, &to.parse().unwrap(), requests);
+            .record(now, "", &source, &to.parse().unwrap(), requests);
     }
 
     pub(crate) fn poll(&self) -> Poll {

@@ -85,10 +85,10 @@ impl LoadReports {
         let report = reporter.reader.read(&request.cluster_stats, latest);
         let identity = self.client.identity().map(Identity::as_str);
 
+        let caller = self.client.caller_name(&reporter.source);
         shared
             .reports
-            .record_dependencies(now, &reporter.source, &report.loads);
-        let caller = self.client.caller_name(&reporter.source);
+            .record_dependencies(now, caller, &reporter.source, &report.loads);
         shared.reports.record_caller(now, caller, &report.loads);
         shared.reports.record_report(now, identity, report.loads);
         shared

@@ -247,15 +247,15 @@ impl Service {
         let report = reader::read(now, export, &mut shared.reports.hang_limits.lock(), latest);
 
         let source = client.source_of_requests(part_of);
+        let caller = client.caller_name(&source);
         if client.is_gateway() && part_of == GATEWAY {
-            self.record_origins(now, &report);
+            self.record_origins(now, caller, &report);
         } else {
             shared
                 .reports
-                .record_dependencies(now, &source, &report.loads);
+                .record_dependencies(now, caller, &source, &report.loads);
         }
 
-        let caller = client.caller_name(&source);
         shared.reports.record_caller(now, caller, &report.loads);
         shared
             .reports
@@ -265,7 +265,7 @@ impl Service {
 
     /// Records service dependencies from a gateway's report. Each request is attributed to the
     /// release running on the host that sent it.
-    fn record_origins(&self, now: Duration, report: &Report) {
+    fn record_origins(&self, now: Duration, caller: &str, report: &Report) {
         let mut origins = Vec::with_capacity(report.origins.len());
         for ((host, service), requests) in &report.origins {
             let release = self.callers.release_at(*host);
@@ -279,7 +279,9 @@ impl Service {
         let dependencies = origins
             .iter()
             .map(|(source, service, requests)| (source, *service, *requests));
-        self.shared.reports.add_dependencies(now, dependencies);
+        self.shared
+            .reports
+            .add_dependencies(now, caller, dependencies);
     }
 
     fn handle(&self, request: Request<Body>) -> Result<Response<Body>, Status> {

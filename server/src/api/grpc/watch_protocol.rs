@@ -346,7 +346,7 @@ impl WatchStream {
             .iter()
             .map(|(subject, requests)| (subject, requests));
         self.reports
-            .record_dependencies(now, &self.source, loads.clone());
+            .record_dependencies(now, caller, &self.source, loads.clone());
         self.reports.record_caller(now, caller, loads);
         self.reports.record_report(now, identity, validated.loads);
         self.callers.set_in_flight(connection, validated.in_flight);

@@ -194,6 +194,7 @@ impl Reports {
     pub fn record_dependencies<'a>(
         &self,
         now: Duration,
+        caller: &str,
         source: &Source,
         loads: impl IntoIterator<Item = (&'a Subject, &'a ReportedLoad)>,
     ) {
@@ -207,18 +208,19 @@ impl Reports {
                     Requests::from_load(&reported.load),
                 )
             });
-        self.add_dependencies(now, requests);
+        self.add_dependencies(now, caller, requests);
     }
 
     /// Records traffic from releases to the services they depend on, all of which must exist.
     pub(crate) fn add_dependencies<'a>(
         &self,
         now: Duration,
+        caller: &str,
         loads: impl Iterator<Item = (&'a Source, &'a ServiceName, Requests)>,
     ) {
         let mut dependencies = self.dependencies.lock();
         for (source, service, requests) in loads {
-            dependencies.record(now, source, service, requests);
+            dependencies.record(now, caller, source, service, requests);
         }
     }
 
