@@ -347,3 +347,41 @@ fn link_certificate_can_import_but_cannot_change_routes() {
         rejected.assert_error(1, "permission_denied");
     }
 }
+
+#[test]
+fn restarted_link_keeps_its_imports_while_the_remote_registry_refills() {
+    let (east, mut west) = (start_registry(), start_registry());
+    let _local = server(&east, "v7");
+    let remote = west.register("cart", "v1", "a", "127.0.0.2:9");
+    let first = link(&east, "west", &west);
+    wait_until_imported(&east, &["link.west.a"]);
+
+    // The instance is still running, but is slow to register again.
+    remote.signal(Signal::STOP);
+    west.kill(1);
+    drop(first);
+    let _second = link(&east, "west", &west);
+    let status = east.until(&["status", "cart"], |status| {
+        status["alarms"]
+            .to_string()
+            .contains("is running, and reports")
+    });
+    assert!(
+        !status["alarms"].to_string().contains("source deny"),
+        "{status}"
+    );
+
+    west.lose_data(1);
+    west.start(&[1]);
+    west.until(&["auth", "clients"], |clients| {
+        clients.to_string().contains("link.west")
+    });
+    remote.signal(Signal::CONT);
+    east.until(&["status", "cart"], |status| {
+        assert!(
+            status["instances"].to_string().contains("link.west.a"),
+            "{status}"
+        );
+        !has_alarm(status, "failover_unavailable")
+    });
+}

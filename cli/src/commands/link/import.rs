@@ -85,7 +85,7 @@ async fn watch_remote(
             Err(_still_absent) => InstanceSet::default(),
             Ok(event) => match event? {
                 WatchEvent::View(view) => to_imported_instances(&link.name, &view.view),
-                WatchEvent::Absent { .. } if link.has_instances(service) => {
+                WatchEvent::Absent { .. } if link.has_instances(service, local).await? => {
                     is_absent = true;
                     continue;
                 }
@@ -230,12 +230,28 @@ fn imported_id(link: &str, remote_id: &str) -> String {
 }
 
 impl Link {
-    fn has_instances(&self, service: &str) -> bool {
-        let desired = self.desired.borrow();
-        desired
+    /// Returns whether the service has imported instances, which may predate this process.
+    async fn has_instances(&self, service: &str, local: &AdminClient) -> Result<bool, Error> {
+        let imported = self
+            .desired
+            .borrow()
             .get(service)
-            .and_then(|desired| desired.instances.as_ref())
-            .is_some_and(|set| !set.is_empty())
+            .and_then(|desired| desired.instances.clone());
+        if let Some(set) = imported {
+            return Ok(!set.is_empty());
+        }
+
+        let mut watch = local.watch(service, &self.name);
+        loop {
+            match watch.next().await? {
+                WatchEvent::View(view) => {
+                    let mut instances = view.view.instances.iter();
+                    return Ok(instances.any(|instance| instance.group == self.name));
+                }
+                WatchEvent::Absent { .. } => return Ok(false),
+                _ => {}
+            }
+        }
     }
 
     /// Replaces a service's desired instances and returns those that were removed.

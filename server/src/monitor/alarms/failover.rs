@@ -26,26 +26,51 @@ pub(in crate::monitor) fn unavailable_alarm(
         instance.group().as_str() == link.as_str() && instance.status() == Status::Ready
     });
 
+    // A link that reports a problem is running, and its last imports may be serving traffic.
+    if let Some(problem) = status
+        .map(|source| &source.problem)
+        .filter(|problem| !problem.is_empty())
+    {
+        let message = format!(
+            "{service} may be unable to fail over because the other region's registry is unavailable"
+        );
+        return Some(Alarm {
+            group: link.to_string(),
+            details: vec![format!(
+                "{link} is running, and reports {}",
+                quoted(problem)
+            )],
+            advice: "Check that registry, and the network between the regions".to_owned(),
+            ..alarm(AlarmKind::FailoverUnavailable, message)
+        });
+    }
+
     let message = match status {
         _ if !has_ready_instance => {
-            format!("{service} cannot fail over because {link} has no ready instances")
+            format!("{service} cannot fail over because {link} has imported no ready instances")
         }
         Some(_) => {
             format!("{service} may be unable to fail over because {link} has stopped syncing")
         }
         None => return None,
     };
-    let details = status.map(|source| match source.problem.as_str() {
-        "" => "No link process is connected".to_owned(),
-        problem => format!("The link reports {}", quoted(problem)),
-    });
 
+    let (details, advice) = match status {
+        Some(_) => (
+            vec!["No link process is connected".to_owned()],
+            "Start `trimtab link`".to_owned(),
+        ),
+        None => (
+            Vec::new(),
+            format!(
+                "Check that {service} has ready instances in the other region's registry, and that `trimtab link` is running"
+            ),
+        ),
+    };
     Some(Alarm {
         group: link.to_string(),
-        details: details.into_iter().collect(),
-        advice: "Check that `trimtab link` is running, and review its logs. If you no longer need \
-             the link"
-            .to_owned(),
+        details,
+        advice: format!("{advice}. If you no longer need the link"),
         action: action(Verb::DenySource, service, link.as_str()),
         ..alarm(AlarmKind::FailoverUnavailable, message)
     })
