@@ -244,7 +244,9 @@ impl Service {
         let is_same =
             |request: &RequestRecord| operation.is_idempotent() && request.operation == *operation;
         let is_conflict = |request: &&RequestRecord| {
-            !is_same(request) && !operation.takes_precedence_over(&request.operation)
+            !is_same(request)
+                && !operation.takes_precedence_over(&request.operation)
+                && !request.is_scheduled_teardown()
         };
         let conflict = self.requests_after(started, operation).find(is_conflict);
         match conflict {

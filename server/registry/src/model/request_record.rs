@@ -11,7 +11,7 @@ use crate::model::revision::Revision;
 use crate::model::rollout::Action;
 use crate::model::route::format_weights;
 use crate::model::rule::Rules;
-use crate::model::text::{Author, RequestId};
+use crate::model::text::{Author, Identity, RequestId};
 
 /// What a request does to one service.
 ///
@@ -41,6 +41,15 @@ pub(crate) struct RequestRecord {
     pub(crate) warnings: Vec<Notice>,
     /// Set if the request was rejected.
     pub(crate) rejection: Option<StoredRejection>,
+}
+
+impl RequestRecord {
+    /// Returns whether this is the teardown that an earlier rollout scheduled. Nobody chose its
+    /// timing, so it's no reason to drop a request that it happens to overtake.
+    pub(crate) fn is_scheduled_teardown(&self) -> bool {
+        matches!(self.operation, Operation::Teardown(_))
+            && self.author.identity == Identity::registry()
+    }
 }
 
 impl Operation {

@@ -6,6 +6,7 @@ use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::RollbackBlocked;
 use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Cause, Move, Plan, State};
+use trimtab_registry::text::Identity;
 
 use crate::rollback::rollback_blocked;
 use crate::rollout::{move_request, start, start_request, update_request, update_rollout};
@@ -78,6 +79,22 @@ fn rollback_and_abort_work_in_each_state() {
             world.rejected(&update_rollout(Action::Promote));
             world.apply(&abort_v2()).unwrap();
         }
+    }
+}
+
+#[test]
+fn only_an_operators_teardown_supersedes_a_start() {
+    for (identity, is_started) in [(Identity::registry(), true), (Identity::default(), false)] {
+        let mut world = World::with(&[("v0", 1), ("v1", 1), ("v2", 1)]);
+        world.shift(switch("v1")).unwrap();
+        let mut request = start_request(&[("s", "v2")]);
+        request.change.started = Some(world.registry.applied().revision());
+
+        let mut concurrent = change();
+        concurrent.author.identity = identity;
+        world.apply(&teardown("s", "v0", concurrent)).unwrap();
+        let started = world.apply(&Command::StartRollout(request));
+        assert_eq!(started.is_ok(), is_started, "{started:?}");
     }
 }
 
