@@ -331,6 +331,11 @@ fn blocked(service: &Service, cause: RollbackBlocked) -> Rejection {
         group, deployed, ..
     } = &cause
     {
+        // The group may be a new build that took its traffic through a return.
+        if service.weight(group) > 0 {
+            choices.extend(service.undo_return().map(|(step, _)| step));
+        }
+
         // Rolling back the deploy wouldn't help if the group is one member of a split, or if the
         // deployed release has no traffic.
         let others = service

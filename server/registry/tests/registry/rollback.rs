@@ -129,6 +129,12 @@ fn rollback_after_a_return_needs_a_name_and_offers_both_choices() {
             ]
         );
 
+        let (_, choices) = rollback_blocked(world.rejected(&rollback("s", undo_group("blue"))));
+        assert_eq!(
+            choices[0],
+            format!("If blue is at fault: RestoreRoute s {deployed}")
+        );
+
         world.routed(&rollback("s", Undo::Since(deployed))).unwrap();
         assert_eq!(world.weights("s"), "green=10000");
 
