@@ -320,15 +320,21 @@ def shared_outage(fixture):
 
 def useless(fixture):
     """After the first machine, going back replaces all but one of the rest at once."""
-    fleet = Fleet(fixture, size=6, bake=UNANALYZED_BAKE)
+    # The alarm only blames a release if there was traffic before the switch to compare it with.
+    fleet = under_load(fixture, bake=UNANALYZED_BAKE)
     fleet.run()
     fleet.inject("--fail 100%")
-    fixture.call(rate=int(RATE * fleet.serving))
 
     def advice():
         return [alarm["advice"] for alarm in fleet.status()["alarms"] if alarm["advice"]]
 
     until("an alarm says to use --back", MINUTE, lambda: "--back" in "".join(advice()[:1]))
+
+    def has_only_errors():
+        totals = fleet.status()["totals"]
+        return totals["errors"] == totals["requests"]
+
+    until("the earlier successes leave the window", MINUTE, has_only_errors)
 
     # The instances that stop early have no successes to lose.
     fleet.serving = 1
