@@ -8,7 +8,7 @@ rule_files: [alerts.yaml]
 
 scrape_configs:
   # Start replicas with --http 0.0.0.0:7090. Scrape them all, since each only counts requests from
-  # its own callers.
+  # its own callers. Use each replica's advertised host, or a name in --http-hosts.
   - job_name: trimtab
     scheme: https
     tls_config: &reader

@@ -18,6 +18,7 @@ mod rule;
 mod status;
 mod visible_groups;
 
+pub mod address;
 pub mod digest;
 pub mod duration;
 #[cfg(feature = "grpc")]

@@ -22,9 +22,10 @@ pub use self::args::ServeArgs;
 use self::console::ConsoleSettings;
 use self::prometheus::PrometheusSettings;
 use crate::adapters::eureka::settings::{self as eureka, EurekaSettings};
-use crate::auth::tls_settings::TlsSettings;
+use crate::auth::tls_settings::{AnonymousPort, TlsSettings};
 use crate::config::addresses::{advertise_address, parse_join, parse_peers};
 use crate::config::error::{ConfigError, invalid};
+use crate::instances::address_policy::AddressPolicy;
 use crate::instances::lease::LeaseSettings;
 use crate::monitor::webhook::http_request::WebhookSettings;
 use crate::net::addresses::Listeners;
@@ -74,7 +75,7 @@ pub struct Config {
     pub listen: SocketAddr,
     pub listeners: Listeners,
     pub eureka: EurekaSettings,
-    /// Additional `Host` header values that the HTTP port accepts.
+    /// Additional `Host` header values that the HTTP and Eureka ports accept.
     pub http_hosts: Vec<String>,
     /// The cluster name and links shown in the console.
     pub console: ConsoleSettings,
@@ -90,6 +91,7 @@ pub struct Config {
     /// Memory limit in bytes. Defaults to the container's limit or the machine's memory.
     pub memory_limit: Option<usize>,
     pub leases: LeaseSettings,
+    pub addresses: AddressPolicy,
     /// TLS settings. If unset, connections are plaintext and all clients have every permission.
     pub tls: Option<Arc<TlsSettings>>,
     /// Path to the audit log.
@@ -130,6 +132,11 @@ impl ServeArgs {
         let listen = self.listen_address(advertise.as_deref())?;
         let listeners = self.check_listeners(listen)?;
 
+        // Without TLS, every client is trusted anyway.
+        let allows_loopback = self.allow_loopback_instances
+            || tls.is_none()
+            || listeners.has_only_local_instances(listen);
+
         let advertise = advertise_or_listen(advertise, listen)?;
 
         let join = parse_join(self.join, &peers)?;
@@ -160,6 +167,11 @@ impl ServeArgs {
                 .as_deref()
                 .map(eureka::parse_bridge)
                 .transpose()?,
+            bridge_authorization: self
+                .eureka_bridge_credentials_file
+                .as_deref()
+                .map(eureka::read_authorization)
+                .transpose()?,
             import: self.eureka_import.unwrap_or_default(),
         };
 
@@ -183,6 +195,7 @@ impl ServeArgs {
             snapshot_count,
             memory_limit,
             leases,
+            addresses: AddressPolicy { allows_loopback },
             tls,
             audit_log: self.audit_log,
             webhook: WebhookSettings {
@@ -229,16 +242,18 @@ impl ServeArgs {
         for (setting, address) in addresses {
             let Some(address) = address else { continue };
 
-            // DNS doesn't support TLS, but it's read-only, so `--allow-anonymous` is enough to
+            // DNS doesn't support TLS, but it's read-only, so `--allow-anonymous dns` is enough to
             // expose it.
-            let is_protected = self.tls.is_some() && (setting != "--dns" || self.allow_anonymous);
+            let mut anonymous_ports = self.allow_anonymous.iter().flatten();
+            let is_protected = self.tls.is_some()
+                && (setting != "--dns" || anonymous_ports.any(|port| *port == AnonymousPort::Dns));
             if !address.ip().is_loopback() && !self.insecure && !is_protected {
                 return Err(match setting {
                     "--dns" if self.tls.is_some() => invalid(
                         setting,
                         address.to_string(),
                         "other machines can reach this address, and DNS doesn't support TLS; \
-                         pass --allow-anonymous to allow unauthenticated reads",
+                         pass --allow-anonymous dns to allow unauthenticated lookups",
                     ),
                     _ => invalid(setting, address.to_string(), NEEDS_TLS),
                 });
@@ -320,7 +335,7 @@ impl ServeArgs {
             roles,
             max_grace,
             allow_plaintext: self.allow_plaintext,
-            allow_anonymous: self.allow_anonymous,
+            allow_anonymous: self.allow_anonymous.clone().unwrap_or_default(),
         }))
     }
 
@@ -331,7 +346,8 @@ impl ServeArgs {
             ("--expired-cert-grace", self.expired_cert_grace.is_some()),
             ("--revoked", self.revoked.is_some()),
             ("--deployer-sources", self.deployer_sources.is_some()),
-            ("--allow-anonymous", self.allow_anonymous),
+            ("--allow-anonymous", self.allow_anonymous.is_some()),
+            ("--allow-loopback-instances", self.allow_loopback_instances),
             ("--allow-plaintext", self.allow_plaintext),
         ];
         match needs_tls.into_iter().find(|(_, is_set)| *is_set) {
@@ -471,10 +487,7 @@ fn read_file(path: &Path) -> Result<ServeArgs, ConfigError> {
         path: path.to_owned(),
         source,
     })?;
-    toml::from_str(&text).map_err(|source| ConfigError::Parse {
-        path: path.to_owned(),
-        source: Box::new(source),
-    })
+    toml::from_str(&text).map_err(|error| ConfigError::parse(path, &text, &error))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use trimtab_registry::replica::ReplicaId;
 
+use self::address_policy::AddressPolicy;
 use self::imported::ImportStatus;
 use self::lease::forward::{self, Forwarder};
 use self::lease::keepalive::KeepaliveStreams;
@@ -23,6 +24,7 @@ use crate::callers::Callers;
 use crate::cluster::Cluster;
 use crate::tasks::Supervisor;
 
+pub mod address_policy;
 mod broken_links;
 mod drain_expiry;
 pub mod imported;
@@ -33,6 +35,7 @@ pub(crate) mod writer;
 /// Instance state shared by a replica's background tasks and API handlers.
 #[derive(Debug)]
 pub(crate) struct Instances {
+    pub(crate) addresses: AddressPolicy,
     pub(crate) keepalives: Arc<KeepaliveStreams>,
     /// Expires leases while this replica is the leader.
     pub(crate) lessor: Arc<LessorTask>,
@@ -47,10 +50,12 @@ impl Instances {
     pub(crate) fn new(
         replica_id: ReplicaId,
         settings: LeaseSettings,
+        addresses: AddressPolicy,
     ) -> (Arc<Instances>, Forwarder) {
         let lessor = Arc::new(LessorTask::new(settings));
         let (sender, forwarder) = forward::forwarder();
         let instances = Instances {
+            addresses,
             keepalives: KeepaliveStreams::new(replica_id, Arc::clone(&lessor), sender),
             lessor,
             sources: SourceStreams::default(),

@@ -188,7 +188,7 @@ impl Node {
         let local = local_replica(&config, &storage, address);
         let raft_runtime = RaftRuntime::start().map_err(NodeError::RaftRuntime)?;
         let peers = Peers::new(local, config.members.clone(), raft_runtime.handle().clone())?;
-        let (instances, forwarder) = Instances::new(config.id, config.leases);
+        let (instances, forwarder) = Instances::new(config.id, config.leases, config.addresses);
         let timeline = Arc::new(Timeline::default());
         let startup = Startup {
             at: Instant::now(),

@@ -64,9 +64,8 @@ impl Operations {
         prometheus: PrometheusSettings,
     ) -> Arc<Operations> {
         let credentials = net.tls.as_ref().map(|tls| tls.credentials.clone());
-        let allows_loopback = net.listeners.has_only_local_instances(net.address);
         let operations = Arc::new(Operations {
-            scraper: Scraper::new(credentials, allows_loopback),
+            scraper: Scraper::new(credentials, instances.addresses),
             prometheus: Arc::new(Prometheus::new(prometheus.url)),
             query_file: QueryFile::new(prometheus.file, prometheus.queries),
             cluster: Arc::clone(cluster),

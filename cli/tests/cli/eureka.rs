@@ -42,6 +42,13 @@ fn deltas_follow_weights_and_missed_delta_forces_full_fetch() {
 }
 
 #[test]
+fn unknown_host_is_rejected() {
+    let (_registry, address) = two_releases();
+    let status = |host| send(&address, "GET /CATALOG", &format!("host: {host}\r\n"), "").status;
+    assert_eq!(["localhost", "rebound.example"].map(status), [200, 403]);
+}
+
+#[test]
 fn eureka_caller_is_tracked_only_for_listed_services() {
     let ((registry, address), mut caller) = (two_releases(), Caller::default());
     let _instances = [("shared-db", "127.0.0.1:1003"), ("other", "127.0.0.1:1004")]
@@ -243,12 +250,15 @@ fn plaintext_client_is_limited_to_allowed_services_and_plaintext_instances() {
 fn hung_upstream_eureka_raises_alarm_without_delaying_requests() {
     let old = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let bridge = format!(
-        "--eureka-bridge=http://user:secret@{}/eureka",
+        "--eureka-bridge=http://{}/eureka",
         old.local_addr().unwrap()
     );
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "user:secret").unwrap();
+    let credentials = format!("--eureka-bridge-credentials-file={}", file.path().display());
     let harness = Harness::replicas(1).ports(&["eureka"]);
     let registry = harness
-        .flags(&[&bridge, "--eureka-import=*"])
+        .flags(&[&bridge, &credentials, "--eureka-import=*"])
         .spawn(TRIMTAB);
     let address = registry.port(1, "eureka").to_owned();
     // The test would time out if each registration waited for the bridge.

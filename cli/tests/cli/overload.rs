@@ -82,7 +82,7 @@ impl Replica {
 
     fn metrics(&self) -> String {
         let mut stream = std::net::TcpStream::connect(self.registry.port(1, "http")).unwrap();
-        let request = b"GET /metrics HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n";
+        let request = b"GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
         stream.write_all(request).unwrap();
         let mut metrics = String::new();
         stream.read_to_string(&mut metrics).unwrap();

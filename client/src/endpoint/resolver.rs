@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::net::lookup_host;
 use tokio::sync::Semaphore;
 use tower::Service;
+use trimtab_proto::address::is_link_local_or_metadata;
 
 type Addresses = vec::IntoIter<SocketAddr>;
 type Lookup = Shared<BoxFuture<'static, Result<Addresses, Arc<io::Error>>>>;
@@ -54,7 +55,14 @@ impl Service<Name> for Resolver {
         let permits = Arc::clone(&self.permits);
         let lookup = async move {
             let _permit = permits.acquire().await;
-            let addresses: Vec<_> = lookup_host((name.as_str(), 0)).await?.collect();
+            let mut addresses: Vec<_> = lookup_host((name.as_str(), 0)).await?.collect();
+
+            // The registry rejects these addresses, but can't control what a name resolves to.
+            addresses.retain(|address| !is_link_local_or_metadata(address.ip()));
+            if addresses.is_empty() {
+                let message = format!("{name} resolves to a link-local or cloud metadata address");
+                return Err(Arc::new(io::Error::other(message)));
+            }
             Ok(addresses.into_iter())
         };
         let lookup = latest_lookup.insert(lookup.boxed().shared());
@@ -63,5 +71,23 @@ impl Service<Name> for Resolver {
         // every connection attempt has timed out.
         tokio::spawn(lookup.clone());
         lookup.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tower::ServiceExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn name_of_the_metadata_service_does_not_resolve() {
+        let resolver = Resolver::new(Arc::new(Semaphore::new(1)));
+        let resolve = |name: &str| resolver.clone().oneshot(name.parse().unwrap());
+        assert!(resolve("localhost").await.is_ok());
+
+        // `getaddrinfo` reads this as 169.254.169.254.
+        let error = resolve("0xa9fea9fe").await.unwrap_err().to_string();
+        assert!(error.contains("cloud metadata"), "{error}");
     }
 }

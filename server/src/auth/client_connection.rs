@@ -134,7 +134,6 @@ impl ClientConnection {
         audit: Audit,
     ) -> ClientConnection {
         let subject = match &certificate {
-            None if tls.allow_anonymous => Subject::Anonymous,
             None => Subject::Unauthenticated,
             Some(certificate) => match tls.roles.role(&certificate.identity) {
                 Some(role) => Subject::Role(role),

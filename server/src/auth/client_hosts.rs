@@ -38,16 +38,11 @@ pub(crate) async fn is_on_client_host(client: &ClientConnection, address: &Addre
     }
 
     // A failed or timed-out lookup leaves the name unverified.
-    let lookup = timeout(LOOKUP_TIMEOUT, resolve(host(address).to_owned())).await;
+    let lookup = timeout(LOOKUP_TIMEOUT, resolve(address.host().to_owned())).await;
     lookup
         .ok()
         .flatten()
         .is_some_and(|resolved| resolved.contains(&ip))
-}
-
-fn host(address: &Address) -> &str {
-    let text = address.as_str();
-    text.rsplit_once(':').map_or(text, |(host, _)| host)
 }
 
 async fn resolve(name: String) -> Option<Vec<IpAddr>> {

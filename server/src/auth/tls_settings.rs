@@ -4,11 +4,14 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::ValueEnum;
+use serde::Deserialize;
 use tonic::transport::{Channel, Endpoint};
 use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::source::SourceName;
+use trimtab_registry::state::Registry;
 use trimtab_tls::connect::Connector;
-use trimtab_tls::{Credentials, Expected, Identity, RoleMapping};
+use trimtab_tls::{Credentials, Expected, Identity, Revocations, RoleMapping};
 
 #[derive(Clone, Debug)]
 pub struct TlsSettings {
@@ -25,8 +28,17 @@ pub struct TlsSettings {
     /// Whether to accept plaintext connections, which have every permission. Only intended for
     /// migrating a cluster to TLS.
     pub allow_plaintext: bool,
-    /// Whether clients without a certificate may read over xDS and HTTP.
-    pub allow_anonymous: bool,
+    /// The ports that clients without a certificate may read from.
+    pub allow_anonymous: Vec<AnonymousPort>,
+}
+
+/// A port that can be opened to clients without a certificate.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum AnonymousPort {
+    Dns,
+    Xds,
+    Http,
 }
 
 /// Connects to other replicas, using plaintext if there are no TLS settings.

@@ -7,6 +7,7 @@ use clap::Args;
 use serde::Deserialize;
 
 use crate::adapters::eureka::settings::ServicePattern;
+use crate::auth::tls_settings::AnonymousPort;
 use crate::monitor::webhook::http_request::BodyFormat;
 
 /// Flags for `trimtab serve`. Each can also be set through an environment variable or the
@@ -76,10 +77,18 @@ pub struct ServeArgs {
         long,
         env = "TRIMTAB_EUREKA_BRIDGE",
         value_name = "URL",
-        hide_env_values = true,
         help_heading = "Protocols"
     )]
     pub eureka_bridge: Option<String>,
+
+    /// File containing USER:PASSWORD for the --eureka-bridge server
+    #[arg(
+        long,
+        env = "TRIMTAB_EUREKA_BRIDGE_CREDENTIALS_FILE",
+        value_name = "FILE",
+        help_heading = "Protocols"
+    )]
+    pub eureka_bridge_credentials_file: Option<PathBuf>,
 
     /// Include these services' instances from the --eureka-bridge server
     #[arg(
@@ -99,8 +108,8 @@ pub struct ServeArgs {
         help_heading = "Console"
     )]
     pub http: Option<SocketAddr>,
-    /// Additional hostnames to accept on --http. IP addresses, localhost and the --advertise host
-    /// are always accepted
+    /// Additional hostnames to accept on --http and --eureka. IP addresses, localhost and the
+    /// --advertise host are always accepted
     #[arg(
         long,
         env = "TRIMTAB_HTTP_HOSTS",
@@ -288,9 +297,23 @@ pub struct ServeArgs {
         help_heading = "Canary analysis"
     )]
     pub queries: Option<PathBuf>,
-    /// Give clients without a certificate full read access over --xds, --http and --dns
-    #[arg(long, env = "TRIMTAB_ALLOW_ANONYMOUS", help_heading = "Security")]
-    pub allow_anonymous: bool,
+    /// Let clients without a certificate read from these ports
+    #[arg(
+        long,
+        env = "TRIMTAB_ALLOW_ANONYMOUS",
+        value_name = "PORT,...",
+        value_delimiter = ',',
+        help_heading = "Security"
+    )]
+    pub allow_anonymous: Option<Vec<AnonymousPort>>,
+    /// Accept instances with loopback addresses, even though other machines can register. Only safe
+    /// if every caller runs on the instances' machine
+    #[arg(
+        long,
+        env = "TRIMTAB_ALLOW_LOOPBACK_INSTANCES",
+        help_heading = "Security"
+    )]
+    pub allow_loopback_instances: bool,
     /// Also accept plaintext connections while migrating to TLS. Plaintext clients have every
     /// permission
     #[arg(long, env = "TRIMTAB_ALLOW_PLAINTEXT", help_heading = "Security")]
@@ -314,6 +337,9 @@ impl ServeArgs {
             eureka_plaintext: self.eureka_plaintext.or(file.eureka_plaintext),
             eureka_export: self.eureka_export.or(file.eureka_export),
             eureka_bridge: self.eureka_bridge.or(file.eureka_bridge),
+            eureka_bridge_credentials_file: self
+                .eureka_bridge_credentials_file
+                .or(file.eureka_bridge_credentials_file),
             eureka_import: self.eureka_import.or(file.eureka_import),
             http: self.http.or(file.http),
             cluster_name: self.cluster_name.or(file.cluster_name),
@@ -341,7 +367,9 @@ impl ServeArgs {
             webhook_format: self.webhook_format.or(file.webhook_format),
             prometheus: self.prometheus.or(file.prometheus),
             queries: self.queries.or(file.queries),
-            allow_anonymous: self.allow_anonymous || file.allow_anonymous,
+            allow_anonymous: self.allow_anonymous.or(file.allow_anonymous),
+            allow_loopback_instances: self.allow_loopback_instances
+                || file.allow_loopback_instances,
             allow_plaintext: self.allow_plaintext || file.allow_plaintext,
             insecure: self.insecure || file.insecure,
         }

@@ -1,6 +1,6 @@
 //! Configuration errors.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -9,10 +9,11 @@ pub enum ConfigError {
         path: PathBuf,
         source: std::io::Error,
     },
-    #[error("invalid configuration file {path}: {source}")]
+    #[error("invalid configuration file {path}, line {line}: {problem}")]
     Parse {
         path: PathBuf,
-        source: Box<toml::de::Error>,
+        line: usize,
+        problem: String,
     },
     #[error("invalid {setting} {value:?}: {rule}")]
     Invalid {
@@ -25,6 +26,19 @@ pub enum ConfigError {
         setting: &'static str,
         needed: &'static str,
     },
+}
+
+impl ConfigError {
+    /// Describes a syntax error in `text` without quoting the line, which may contain a secret.
+    pub(super) fn parse(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
+        let offset = error.span().map_or(0, |span| span.start);
+        let before = text.bytes().take(offset);
+        ConfigError::Parse {
+            path: path.to_owned(),
+            line: 1 + before.filter(|byte| *byte == b'\n').count(),
+            problem: error.message().to_owned(),
+        }
+    }
 }
 
 pub(crate) fn invalid(

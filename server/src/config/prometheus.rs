@@ -92,10 +92,7 @@ pub(crate) fn read_queries(path: &Path) -> Result<Queries, ConfigError> {
         source,
     })?;
     let entries: BTreeMap<String, Entry> =
-        toml::from_str(&text).map_err(|source| ConfigError::Parse {
-            path: path.to_owned(),
-            source: Box::new(source),
-        })?;
+        toml::from_str(&text).map_err(|error| ConfigError::parse(path, &text, &error))?;
 
     let queries = entries.into_iter().map(|(name, entry)| {
         let query = parse_entry(&name, &entry)

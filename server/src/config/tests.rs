@@ -211,3 +211,47 @@ fn open_eureka_port_lets_other_machines_register_instances() {
         assert_eq!(listeners.has_only_local_instances(main), is_local);
     }
 }
+
+#[test]
+fn syntax_error_gives_the_line_number_without_quoting_the_line() {
+    let directory = tempfile::tempdir().expect("temporary directory");
+    let path = directory.path().join("trimtab.toml");
+    for line in [
+        "eureka_brige = \"http://ann:secret@old\"",
+        "eureka_bridge = \"http://ann:secret@old",
+    ] {
+        std::fs::write(&path, format!("id = 1\n{line}\n")).expect("written");
+        let error = error_message(ServeArgs {
+            config: Some(path.clone()),
+            ..args()
+        });
+        assert!(
+            error.contains("line 2") && !error.contains("secret"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn bridge_credentials_only_come_from_a_file() {
+    let directory = tempfile::tempdir().expect("temporary directory");
+    let path = directory.path().join("credentials");
+    std::fs::write(&path, "ann:secret\n").expect("written");
+    let with_url = |url: &str| ServeArgs {
+        eureka: "127.0.0.1:8761".parse().ok(),
+        eureka_bridge: Some(url.to_owned()),
+        eureka_bridge_credentials_file: Some(path.clone()),
+        ..args()
+    };
+
+    let config = with_url("http://old/eureka").resolve().expect("valid");
+    assert_eq!(
+        config.eureka.bridge_authorization.expect("a header"),
+        "Basic YW5uOnNlY3JldA=="
+    );
+    let error = error_message(with_url("http://ann:secret@old/eureka"));
+    assert!(
+        error.contains("credentials-file") && !error.contains("secret"),
+        "{error}"
+    );
+}

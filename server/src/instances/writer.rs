@@ -14,7 +14,7 @@ use trimtab_registry::revision::Revision;
 use crate::auth::client_connection::ClientConnection;
 use crate::auth::client_hosts::is_on_client_host;
 use crate::cluster::Cluster;
-use crate::errors::unexpected_outcome;
+use crate::errors::{from_invalid, unexpected_outcome};
 use crate::instances::Instances;
 use crate::instances::lease::keepalive::expired_instances::RegistrationKey;
 use crate::wall_clock;
@@ -148,7 +148,13 @@ impl InstanceWriter<'_> {
     ) -> Result<Register, Status> {
         let service = &request.service;
         self.client.require_service(service)?;
-        let is_on_host = is_on_client_host(self.client, &request.instance.address).await;
+
+        let address = &request.instance.address;
+        self.instances
+            .addresses
+            .check(address)
+            .map_err(from_invalid)?;
+        let is_on_host = is_on_client_host(self.client, address).await;
 
         // A client with an expired certificate may only re-register known instances. Checking that
         // requires up-to-date registry state.

@@ -9,8 +9,9 @@ use tracing::debug;
 use trimtab_tls::accept::{AcceptOptions, RejectedClient, ServerStream, accept, client_chain};
 
 use crate::audit::{Audit, ClientRequest};
+use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
-use crate::auth::tls_settings::TlsSettings;
+use crate::auth::tls_settings::{AnonymousPort, TlsSettings};
 use crate::net::admission::limits::HANDSHAKE_TIMEOUT;
 use crate::net::port::Port;
 
@@ -26,16 +27,18 @@ pub(super) async fn handshake(
         Port::Eureka { allows_plaintext } => allows_plaintext,
         Port::Main | Port::Xds | Port::Http => false,
     };
+    let allows_anonymous = match port {
+        Port::Main | Port::Eureka { .. } => false,
+        Port::Xds => tls.allow_anonymous.contains(&AnonymousPort::Xds),
+        Port::Http => tls.allow_anonymous.contains(&AnonymousPort::Http),
+    };
     let options = AcceptOptions {
         protocols: match port {
             Port::Main | Port::Xds => &["h2"],
             Port::Http | Port::Eureka { .. } => &["http/1.1"],
         },
-        allow_anonymous: match port {
-            Port::Main | Port::Eureka { .. } => false,
-            Port::Xds => tls.allow_anonymous,
-            Port::Http => true,
-        },
+        // Probes never have a certificate.
+        allow_anonymous: allows_anonymous || port == Port::Http,
         allow_plaintext: tls.allow_plaintext || port_allows_plaintext,
     };
 
@@ -43,7 +46,11 @@ pub(super) async fn handshake(
     match accepted.await.ok()? {
         Ok((socket @ Either::Left(_), certificate)) => {
             let chain = client_chain(&socket);
-            let client = ClientConnection::over_tls(from, certificate, chain, tls, audit.clone());
+            let mut client =
+                ClientConnection::over_tls(from, certificate, chain, tls, audit.clone());
+            if allows_anonymous && client.subject == Subject::Unauthenticated {
+                client.subject = Subject::Anonymous;
+            }
             Some((socket, client))
         }
         Ok((socket, _)) if tls.allow_plaintext => Some((socket, ClientConnection::plaintext(from))),

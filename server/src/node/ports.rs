@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -97,10 +98,21 @@ impl Ports {
                 ),
             );
         }
+
+        let mut hosts = config.http_hosts.clone();
+        let advertised_address = &components.cluster.peers.local().contact.address;
+        if let Some((host, _port)) = advertised_address.rsplit_once(':') {
+            hosts.push(host.to_owned());
+        }
+        let hosts = Arc::<[String]>::from(hosts);
         if let Some(eureka) = self.eureka {
             tasks.spawn_self_stopping(
                 "eureka",
-                eureka.run(self.acceptor.clone(), components.clone()),
+                eureka.run(
+                    self.acceptor.clone(),
+                    components.clone(),
+                    Arc::clone(&hosts),
+                ),
             );
         }
 
@@ -114,11 +126,6 @@ impl Ports {
                 components: components.clone(),
                 dropped_log_lines: config.dropped_log_lines.clone(),
             };
-            let mut hosts = config.http_hosts.clone();
-            let advertised_address = &components.cluster.peers.local().contact.address;
-            if let Some((host, _port)) = advertised_address.rsplit_once(':') {
-                hosts.push(host.to_owned());
-            }
             tasks.spawn_self_stopping(
                 "http",
                 http.serve(routes::http_port(api.clone(), metrics, hosts)),

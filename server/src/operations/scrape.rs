@@ -22,6 +22,7 @@ use trimtab_tls::Credentials;
 
 pub(crate) use self::request::Endpoint;
 use self::request::{Connector, request_error};
+use crate::instances::address_policy::AddressPolicy;
 
 /// Scrape timeout. A scrape may also spend up to this long queued before it starts.
 pub(crate) const SCRAPE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -66,12 +67,9 @@ struct Pool {
 impl Scraper {
     /// Creates a scraper.
     ///
-    /// Only set `allows_loopback` if registration is restricted to local processes. Otherwise, a
-    /// remote client could register a loopback address and have scrapes sent to ports on the
-    /// replica's host.
-    pub(crate) fn new(credentials: Option<Credentials>, allows_loopback: bool) -> Arc<Scraper> {
+    pub(crate) fn new(credentials: Option<Credentials>, addresses: AddressPolicy) -> Arc<Scraper> {
         Arc::new(Scraper {
-            connector: Connector::new(credentials, allows_loopback),
+            connector: Connector::new(credentials, addresses),
             normal: Pool::new(NORMAL_CONNECTIONS_MAX),
             expensive: Pool::new(EXPENSIVE_CONNECTIONS_MAX),
             on_demand: Pool::new(ON_DEMAND_CONNECTIONS_MAX),

@@ -143,7 +143,7 @@ class Machine:
             command = (
                 f"exec trimtab serve --id {number} --peers {peers} --tls certs/replica-{number} "
                 f"--listen {address}:7070 --xds {address}:7080 --dns {address}:7053 "
-                "--allow-anonymous --election-timeout 10s"
+                "--allow-anonymous dns --election-timeout 10s"
             )
             replicas.append(self.start(name, command))
 

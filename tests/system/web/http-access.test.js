@@ -87,8 +87,12 @@ function routesOf(description) {
 
 before(async () => {
   [strict, lenient] = await Promise.all([
-    start('--http-hosts', 'registry.example', '--audit-log', 'audit.json'),
-    start('--allow-anonymous'),
+    start(
+      ...['--http-hosts', 'registry.example', '--audit-log', 'audit.json'],
+      // Opening the other ports must not open this one.
+      ...['--allow-anonymous', 'dns,xds'],
+    ),
+    start('--allow-anonymous', 'http'),
   ]);
   const reader = await strict.certificate('reader/ann');
   const readerProxy = await strict.proxy('--tls', reader);
@@ -199,13 +203,14 @@ for (const name of ['operator', 'proxy of an operator']) {
   });
 }
 
-test('--http-hosts allows an extra host, while probes and metrics accept any', async () => {
+test('--http-hosts allows an extra host, while only probes accept any', async () => {
   assert.equal(
     await statusOf(clients.reader, { path: '/api/v1/services' }, { host: 'registry.example' }),
     200,
   );
-  for (const path of Object.keys(KINDS)) {
-    assert.equal(await statusOf(clients.reader, { path }, { host: 'other.example' }), 200, path);
+  for (const [path, kind] of Object.entries(KINDS)) {
+    const status = await statusOf(clients.reader, { path }, { host: 'other.example' });
+    assert.equal(status, kind === 'probe' ? 200 : 403, path);
   }
 });
 

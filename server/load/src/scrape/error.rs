@@ -15,7 +15,7 @@ pub enum ScrapeError {
     NoEndpoint,
     #[error("metadata {KEY} must be {RULE}")]
     InvalidEndpoint,
-    #[error("the registry doesn't scrape loopback or link-local addresses such as {0}")]
+    #[error("the registry doesn't scrape loopback, link-local or metadata addresses such as {0}")]
     LocalAddress(IpAddr),
     #[error("request failed: {0}")]
     Request(String),

@@ -17,6 +17,12 @@ checked_text!(
 );
 
 impl Address {
+    /// Returns the host part, including the brackets around an IPv6 address.
+    pub fn host(&self) -> &str {
+        let text = self.as_str();
+        text.rsplit_once(':').map_or(text, |(host, _)| host)
+    }
+
     /// Returns the socket address, or `None` if the host is a DNS name.
     ///
     /// IPv4-mapped IPv6 addresses such as `::ffff:10.0.0.7` are converted to IPv4.

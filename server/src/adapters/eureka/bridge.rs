@@ -11,16 +11,15 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use axum::body::{Body, to_bytes};
-use base64::prelude::{BASE64_STANDARD, Engine};
 use flate2::read::GzDecoder;
 use futures_util::StreamExt;
 use http::header::{ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE};
-use http::{Method, Request, StatusCode, Uri};
+use http::{HeaderValue, Method, Request, StatusCode, Uri};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::{ClientConfig, RootCertStore};
 use serde::Deserialize;
@@ -110,9 +109,9 @@ struct AcceptedList {
 #[derive(Debug)]
 pub(super) struct Upstream {
     client: Client<HttpsConnector<HttpConnector>, String>,
-    /// The base URL, with any credentials removed.
+    /// The base URL, without a trailing slash.
     url: String,
-    authorization: Option<String>,
+    authorization: Option<HeaderValue>,
 }
 
 /// An unexpected response from the upstream server.
@@ -316,6 +315,13 @@ impl Bridge {
         Ok(())
     }
 
+    fn can_import(&self, info: &InstanceInfo) -> bool {
+        let policy = self.components.instances.addresses;
+        let is_forbidden =
+            mapping::parse_address(info).is_ok_and(|address| policy.check(&address).is_err());
+        mapping::instance_id(info.id()).is_ok() && !is_forbidden
+    }
+
     /// Updates the imported instances and `forwarded_up` from an upstream list.
     fn import_list(&self, listed: Vec<InstanceInfo>) {
         let mut imported = Imported::new();
@@ -333,8 +339,7 @@ impl Bridge {
                     service,
                     original_id: info.instance_id,
                 });
-            } else if any_matches(&self.import, &service) && mapping::instance_id(info.id()).is_ok()
-            {
+            } else if any_matches(&self.import, &service) && self.can_import(&info) {
                 info.metadata.remove(mapping::WEIGHT_KEY);
                 // `last_updated_timestamp` varies between the servers in a Eureka cluster.
                 // Overwrite it so that the instance doesn't appear to change whenever a different
@@ -391,12 +396,12 @@ fn parse_list(body: &[u8]) -> serde_json::Result<Vec<InstanceInfo>> {
 }
 
 impl Upstream {
-    /// Creates a client for `url`, using any credentials in it for basic authentication.
+    /// Creates a client for `url`.
     ///
     /// # Errors
     ///
     /// Fails if the URL uses HTTPS and no system root certificates are found.
-    pub(super) fn new(url: &Uri) -> io::Result<Upstream> {
+    pub(super) fn new(url: &Uri, authorization: Option<HeaderValue>) -> io::Result<Upstream> {
         let scheme = url.scheme_str().unwrap_or_default();
         let builder = HttpsConnectorBuilder::new();
         let builder = if scheme == "https" {
@@ -413,16 +418,7 @@ impl Upstream {
             )
         };
 
-        let authority = url.authority().map_or("", |authority| authority.as_str());
-        let (user, host) = match authority.rsplit_once('@') {
-            Some((user, host)) => (Some(user), host),
-            None => (None, authority),
-        };
-        let authorization = user.map(|user| {
-            let credentials: Vec<u8> = percent_decode_str(user).collect();
-            format!("Basic {}", BASE64_STANDARD.encode(credentials))
-        });
-
+        let host = url.authority().map_or("", |authority| authority.as_str());
         Ok(Upstream {
             client: Client::builder(TokioExecutor::new())
                 .build(builder.https_or_http().enable_http1().build()),

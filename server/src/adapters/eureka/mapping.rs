@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 use http::Uri;
+use trimtab_proto::address::is_link_local_or_metadata;
 use trimtab_proto::eureka::ID_KEY;
 use trimtab_proto::metrics_endpoint;
 use trimtab_registry::command::Register;
@@ -194,7 +195,11 @@ pub fn to_info(service: &ServiceName, instance: &Instance) -> InstanceInfo {
         instance_id: original_id(instance),
         app: service.as_str().to_ascii_uppercase(),
         host_name: host.to_owned(),
-        ip_addr: stored.get(IP_KEY).unwrap_or(host).to_owned(),
+        ip_addr: stored
+            .get(IP_KEY)
+            .filter(|ip| is_routable(ip))
+            .unwrap_or(host)
+            .to_owned(),
         status: match instance.status() {
             Status::Ready | Status::Suspect => InstanceStatus::Up,
             Status::Starting => InstanceStatus::Starting,
@@ -220,8 +225,13 @@ pub fn to_info(service: &ServiceName, instance: &Instance) -> InstanceInfo {
     }
 }
 
+/// Returns whether an instance's `ipAddr` may be passed on. Some callers prefer it to the host.
+fn is_routable(ip: &str) -> bool {
+    ip.parse().is_ok_and(|ip| !is_link_local_or_metadata(ip))
+}
+
 /// Returns the address that Spring would connect to, preferring the secure port if it's enabled.
-fn parse_address(info: &InstanceInfo) -> Result<Address, Invalid> {
+pub(super) fn parse_address(info: &InstanceInfo) -> Result<Address, Invalid> {
     let port = if info.secure_port.is_enabled {
         info.secure_port
     } else {

@@ -34,6 +34,7 @@ use super::mapping;
 use super::registration::Registrar;
 use super::settings::EurekaSettings;
 use crate::api::Components;
+use crate::api::http::routes::with_host_check;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
 use crate::errors::from_invalid;
@@ -81,7 +82,8 @@ struct NewStatus {
 impl EurekaServer {
     pub(crate) fn bind(address: SocketAddr, settings: EurekaSettings) -> io::Result<EurekaServer> {
         let listener = bind::listen(address)?;
-        let upstream = settings.bridge.as_ref().map(Upstream::new).transpose()?;
+        let connect = |url| Upstream::new(url, settings.bridge_authorization.clone());
+        let upstream = settings.bridge.as_ref().map(connect).transpose()?;
         Ok(EurekaServer {
             address: listener.local_addr()?,
             listener,
@@ -90,8 +92,13 @@ impl EurekaServer {
         })
     }
 
-    /// Serves until the replica stops.
-    pub(crate) async fn run(self, acceptor: Acceptor, components: Components) {
+    /// Serves until the replica stops. `hosts` lists the allowed `Host` names.
+    pub(crate) async fn run(
+        self,
+        acceptor: Acceptor,
+        components: Components,
+        hosts: Arc<[String]>,
+    ) {
         info!(address = %self.address, "serving Eureka API");
 
         let settings = self.settings;
@@ -140,7 +147,7 @@ impl EurekaServer {
         let serve = acceptor.serve(
             self.listener,
             port,
-            routes(api).into(),
+            with_host_check(routes(api), hosts).into(),
             Handle::current(),
             components.cluster.stop.clone(),
         );

@@ -1,8 +1,10 @@
 //! Configuration for the Eureka adapter.
 
+use std::path::Path;
 use std::str::FromStr;
 
-use http::Uri;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use http::{HeaderValue, Uri};
 use serde::Deserialize;
 use trimtab_registry::name::ServiceName;
 
@@ -16,6 +18,8 @@ pub struct EurekaSettings {
     pub export: Vec<ServicePattern>,
     /// The URL of the existing Eureka server to bridge to.
     pub bridge: Option<Uri>,
+    /// The `Authorization` header value for the bridged server.
+    pub bridge_authorization: Option<HeaderValue>,
     /// Services whose instances are imported from the bridged server.
     pub import: Vec<ServicePattern>,
 }
@@ -90,6 +94,10 @@ impl EurekaSettings {
         if self.bridge.is_some() {
             require("--eureka-bridge", "--eureka", has_port)?;
         }
+        if self.bridge_authorization.is_some() {
+            let setting = "--eureka-bridge-credentials-file";
+            require(setting, "--eureka-bridge", self.bridge.is_some())?;
+        }
         if !self.import.is_empty() {
             require("--eureka-import", "--eureka-bridge", self.bridge.is_some())?;
         }
@@ -99,6 +107,11 @@ impl EurekaSettings {
 
 /// Parses the `--eureka-bridge` URL. Errors omit the URL because it may contain a password.
 pub(crate) fn parse_bridge(url: &str) -> Result<Uri, ConfigError> {
+    if url.contains('@') {
+        let rule = "must not contain credentials; use --eureka-bridge-credentials-file";
+        return Err(invalid("--eureka-bridge", "set", rule));
+    }
+
     let is_valid =
         |url: &Uri| matches!(url.scheme_str(), Some("http" | "https")) && !url.path().contains(',');
     let rule = "must be a single URL, such as http://eureka:8761/eureka";
@@ -106,4 +119,25 @@ pub(crate) fn parse_bridge(url: &str) -> Result<Uri, ConfigError> {
         .ok()
         .filter(is_valid)
         .ok_or_else(|| invalid("--eureka-bridge", "set", rule))
+}
+
+/// Reads `--eureka-bridge-credentials-file`, and returns the header for basic authentication.
+pub(crate) fn read_authorization(path: &Path) -> Result<HeaderValue, ConfigError> {
+    let error = |rule: String| {
+        invalid(
+            "--eureka-bridge-credentials-file",
+            path.display().to_string(),
+            rule,
+        )
+    };
+    let text = std::fs::read_to_string(path).map_err(|cause| error(cause.to_string()))?;
+    if !text.contains(':') {
+        return Err(error("must contain USER:PASSWORD".to_owned()));
+    }
+
+    let encoded = BASE64_STANDARD.encode(text.trim());
+    let mut header = HeaderValue::try_from(format!("Basic {encoded}"))
+        .map_err(|cause| error(cause.to_string()))?;
+    header.set_sensitive(true);
+    Ok(header)
 }

@@ -16,6 +16,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use trimtab_registry::name::{Address, ServiceName};
 use trimtab_registry::view::ServiceView;
 
+use crate::instances::address_policy::AddressPolicy;
+
 /// How often hostnames are re-resolved.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -160,8 +162,8 @@ impl HostResolver {
         self.rounds.subscribe()
     }
 
-    /// Resolves hostnames until the future is dropped.
-    pub(super) async fn run(&self) {
+    /// Resolves hostnames until the future is dropped, ignoring addresses that `policy` forbids.
+    pub(super) async fn run(&self, policy: AddressPolicy) {
         let permits = Semaphore::new(CONCURRENT_SERVICES_MAX);
         let mut rounds = FuturesUnordered::new();
         let mut refresh = interval(REFRESH_INTERVAL);
@@ -185,7 +187,7 @@ impl HostResolver {
                 rounds.push(async move {
                     // Acquiring can't fail, because the semaphore is never closed.
                     let _permit = permits.acquire().await;
-                    self.look_up_all(&service, names).await;
+                    self.look_up_all(&service, names, policy).await;
                 });
             }
         }
@@ -205,9 +207,9 @@ impl HostResolver {
         new_rounds
     }
 
-    async fn look_up_all(&self, service: &ServiceName, names: Vec<Address>) {
+    async fn look_up_all(&self, service: &ServiceName, names: Vec<Address>, policy: AddressPolicy) {
         let lookups = names.into_iter().map(|address| async move {
-            let socket_addr = look_up(&address).await;
+            let socket_addr = look_up(&address, policy).await;
             (address, socket_addr)
         });
         let results: Vec<(Address, Option<SocketAddr>)> = stream::iter(lookups)
@@ -262,9 +264,11 @@ impl HostResolver {
 }
 
 /// Resolves a hostname to its lowest address, so that the result is independent of record order.
-async fn look_up(address: &Address) -> Option<SocketAddr> {
+async fn look_up(address: &Address, policy: AddressPolicy) -> Option<SocketAddr> {
     match timeout(LOOKUP_TIMEOUT, lookup_host(address.to_string())).await {
-        Ok(Ok(addresses)) => addresses.min(),
+        Ok(Ok(addresses)) => addresses
+            .filter(|address| policy.allows(address.ip()))
+            .min(),
         Ok(Err(_)) | Err(_) => None,
     }
 }
@@ -287,13 +291,34 @@ mod tests {
         assert_eq!(hosts.resolve(&service, &named), Resolution::Pending);
         let mut rounds = hosts.rounds();
         let resolver = Arc::clone(&hosts);
-        let task = tokio::spawn(async move { resolver.run().await });
+        let task = tokio::spawn(async move {
+            resolver
+                .run(AddressPolicy {
+                    allows_loopback: true,
+                })
+                .await
+        });
         rounds.changed().await.expect("resolver should be alive");
         task.abort();
         let Resolution::Address(socket_addr) = hosts.resolve(&service, &named) else {
             panic!("{:?}", hosts.resolve(&service, &named));
         };
         assert!(socket_addr.ip().is_loopback());
+    }
+
+    #[tokio::test]
+    async fn forbidden_addresses_do_not_resolve() {
+        // `getaddrinfo` reads these as 169.254.169.254 and 127.0.0.1.
+        for (name, expected) in [
+            ("0xa9fea9fe:80", [false, false]),
+            ("0x7f000001:80", [false, true]),
+        ] {
+            let name = Address::parse(name).expect("valid");
+            for (allows_loopback, is_found) in [false, true].into_iter().zip(expected) {
+                let found = look_up(&name, AddressPolicy { allows_loopback }).await;
+                assert_eq!(found.is_some(), is_found, "{name}: {found:?}");
+            }
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -198,7 +198,7 @@ async fn serve_while_open(listener: TcpListener, acceptor: Acceptor, components:
             propagate_panic(result);
             return;
         }
-        () = snapshots.hosts.run() => {}
+        () = snapshots.hosts.run(components.instances.addresses) => {}
         () = until_failover_needed(components) => {}
         () = until_not_serving(components) => {}
         () = components.cluster.stop.cancelled() => {}

@@ -67,15 +67,17 @@ pub(crate) fn main_port(api: Router, paths: impl Iterator<Item = &'static str>) 
 }
 
 /// Builds the HTTP port's router, excluding `/livez`. `hosts` lists the allowed `Host` names.
-pub(crate) fn http_port(api: Router, metrics: Metrics, hosts: Vec<String>) -> Router {
-    // Exempt probes and scrapes from the host check. They can use any name, and rejecting them
-    // would trigger a restart or hide an outage.
-    api.route_layer(from_fn_with_state(Arc::<[String]>::from(hosts), check_host))
-        .route(
-            "/readyz",
-            get(server::readiness).with_state(metrics.components.clone()),
-        )
-        .route("/metrics", get(metrics::get).with_state(metrics))
+pub(crate) fn http_port(api: Router, metrics: Metrics, hosts: Arc<[String]>) -> Router {
+    let readiness = get(server::readiness).with_state(metrics.components.clone());
+    let routes = api.route("/metrics", get(metrics::get).with_state(metrics));
+
+    // Probes reveal nothing and can use any name, and rejecting them would trigger a restart.
+    with_host_check(routes, hosts).route("/readyz", readiness)
+}
+
+/// Rejects requests to `routes` for any hostname that isn't in `hosts`, to prevent DNS rebinding.
+pub(crate) fn with_host_check(routes: Router, hosts: Arc<[String]>) -> Router {
+    routes.route_layer(from_fn_with_state(hosts, check_host))
 }
 
 async fn check_host(

@@ -273,6 +273,7 @@ impl SourceWriter {
             .fill_stored_attributes(service, wire)
             .ok_or(InstanceError::Unregistered)?;
         let instance = convert::parse_synced_instance(service, wire)?;
+        self.instances.addresses.check(&instance.address)?;
 
         if !ids.insert(instance.id.clone()) {
             return Err(InstanceError::DuplicateId);

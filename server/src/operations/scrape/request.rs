@@ -1,11 +1,11 @@
 //! Sends the HTTP request for a scrape.
 //!
 //! Instances can register any address, so this module guards against server-side request forgery.
-//! It only sends GET requests without a query string, never follows redirects, and rejects
-//! link-local addresses and (unless allowed) loopback ones.
+//! It only sends GET requests without a query string, never follows redirects, and only connects to
+//! addresses that the [`AddressPolicy`] allows.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
+use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::Arc;
 
 use http::header::{ACCEPT, CONNECTION, HOST, USER_AGENT};
@@ -25,16 +25,14 @@ use trimtab_registry::instance::{Instance, Protocol};
 use trimtab_tls::connect::{ClientStream, handshake};
 use trimtab_tls::{Credentials, Expected, Identity};
 
+use crate::instances::address_policy::AddressPolicy;
+
 /// Maximum number of concurrent DNS lookups. A lookup can't be canceled when its scrape times out,
 /// so without a limit, slow lookups could exhaust the blocking thread pool.
 const LOOKUPS_MAX: usize = 16;
 
 /// Read buffer size, which bounds the response headers and the work done between yields.
 const BUFFER_BYTES: u32 = 64 << 10;
-
-/// The IPv6 address of the AWS instance metadata service. Its IPv4 address is already blocked as
-/// link-local.
-const CLOUD_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 
 /// An instance's metrics endpoint.
 #[derive(Debug)]
@@ -53,7 +51,7 @@ pub(crate) struct Endpoint {
 #[derive(Debug)]
 pub(super) struct Connector {
     credentials: Option<Credentials>,
-    allows_loopback: bool,
+    addresses: AddressPolicy,
     lookups: Arc<Semaphore>,
 }
 
@@ -126,10 +124,10 @@ impl fmt::Display for Endpoint {
 }
 
 impl Connector {
-    pub(super) fn new(credentials: Option<Credentials>, allows_loopback: bool) -> Connector {
+    pub(super) fn new(credentials: Option<Credentials>, addresses: AddressPolicy) -> Connector {
         Connector {
             credentials,
-            allows_loopback,
+            addresses,
             lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
         }
     }
@@ -197,7 +195,7 @@ impl Connector {
         let addresses = self.resolve(endpoint.authority()).await?;
         if let Some(local) = addresses
             .iter()
-            .find(|address| !is_allowed(address.ip(), self.allows_loopback))
+            .find(|address| !self.addresses.allows(address.ip()))
         {
             return Err(ScrapeError::LocalAddress(local.ip()));
         }
@@ -250,37 +248,9 @@ pub(super) fn request_error(error: impl fmt::Display) -> ScrapeError {
     ScrapeError::Request(error.to_string())
 }
 
-fn is_allowed(address: IpAddr, allows_loopback: bool) -> bool {
-    match address.to_canonical() {
-        address if address.is_loopback() || address.is_unspecified() => allows_loopback,
-        IpAddr::V4(address) => !address.is_link_local(),
-        IpAddr::V6(address) => !address.is_unicast_link_local() && address != CLOUD_METADATA,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn local_addresses_are_rejected() {
-        for (addresses, expected) in [
-            ("10.0.0.7 fd00::7", [true, true]),
-            ("127.0.0.9 ::1 0.0.0.0 :: ::ffff:127.0.0.1", [false, true]),
-            (
-                "169.254.169.254 ::ffff:169.254.169.254 fe80::1 fd00:ec2::254",
-                [false, false],
-            ),
-        ] {
-            for address in addresses.split(' ') {
-                assert_eq!(
-                    [false, true].map(|local| is_allowed(address.parse().unwrap(), local)),
-                    expected,
-                    "{address}"
-                );
-            }
-        }
-    }
 
     #[tokio::test]
     async fn hostname_resolving_to_loopback_is_rejected() {
@@ -293,7 +263,10 @@ mod tests {
             is_http2: false,
             probes: Vec::new(),
         };
-        let rejected = Connector::new(None, false).get(&endpoint).await;
+        let policy = AddressPolicy {
+            allows_loopback: false,
+        };
+        let rejected = Connector::new(None, policy).get(&endpoint).await;
         assert!(
             matches!(rejected, Err(ScrapeError::LocalAddress(_))),
             "{rejected:?}"
