@@ -41,6 +41,7 @@ parsed! {
     ReplicaStatus { snapshot_time }
     Rollout { started_at, changed_at, step_started_at }
     ProcessExit { at }
+    RevokeResponse { accepts_from }
     RouteChange { at }
 }
 

@@ -99,7 +99,8 @@ pub mod demo {
 /// Maximum page size for `ListServices` and `DescribeAll`.
 pub const SERVICES_PER_PAGE_MAX: u32 = 1_000;
 
-/// How long a group or service can go without instances before it's hidden from listings.
+/// How long a group can go without instances before it's hidden from listings. A service that goes
+/// this long without instances or reported requests becomes dormant, and is hidden too.
 pub const HIDDEN_AFTER: std::time::Duration = std::time::Duration::from_secs(24 * 3_600);
 
 /// HTTP response header warning that the data may be stale because the replica has no leader.

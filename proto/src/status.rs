@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::v1::{DescribeResponse, GroupStatus, GroupWeight, Route, ServiceTotals};
+use crate::v1::{
+    DescribeResponse, GroupStatus, GroupWeight, Rollout, RolloutState, Route, ServiceTotals,
+};
 
 /// With fewer requests than this, one failure would move the error rate by over 5 points.
 const RATE_REQUESTS_MIN: u64 = 20;
@@ -18,6 +20,20 @@ impl Route {
     pub fn weights_by_group(&self) -> BTreeMap<String, u32> {
         let entry = |weight: &GroupWeight| (weight.group.clone(), weight.basis_points);
         self.weights.iter().map(entry).collect()
+    }
+}
+
+impl Rollout {
+    /// Returns whether the rollout is no longer in progress, although it may still be monitored.
+    pub fn has_ended(&self) -> bool {
+        matches!(
+            self.state(),
+            RolloutState::Completed
+                | RolloutState::RolledBack
+                | RolloutState::TakenOver
+                | RolloutState::Passed
+                | RolloutState::NotAnalyzed
+        )
     }
 }
 

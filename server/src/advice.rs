@@ -50,7 +50,7 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
         Verb::ListSources => command("source list"),
         Verb::AllowSource => command(&format!("source allow {name} {namespace}")),
         Verb::DenySource => command(&format!("source deny {name} {namespace}")),
-        Verb::RestoreIdentity => command("auth restore IDENTITY"),
+        Verb::RestoreIdentity => command("auth restore IDENTITY --undo --force"),
         Verb::ClusterStatus => command("cluster status"),
     }
 }

@@ -21,7 +21,9 @@ use crate::operations::prometheus::Prometheus;
 use crate::tasks::Supervisor;
 
 mod bypass_guard;
+mod certificates;
 mod changes;
+mod dormancy;
 mod error_rate_guard;
 mod inspect_metrics;
 mod inspect_queries;
@@ -79,6 +81,11 @@ impl Operations {
             let run = |term| rollout_loop::run(Arc::clone(&operations), term);
             operations.cluster.raft.run_while_leader(run).await;
         });
+        tasks.spawn_restarting("dormancy", &operations, |operations| async move {
+            let run = |_| dormancy::run(Arc::clone(&operations));
+            operations.cluster.raft.run_while_leader(run).await;
+        });
+        tasks.spawn_restarting("client-certificates", &operations, certificates::run);
         operations
     }
 }

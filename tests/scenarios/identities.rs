@@ -1,6 +1,7 @@
 //! A client's identity comes from its certificate, never from its requests.
 
 use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
 
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -14,8 +15,8 @@ use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::watch_request::Kind;
 use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::v1::{
-    DeregisterRequest, Hello, Instance, KeepaliveRequest, LeaseRef, RegisterRequest,
-    RemoveReplicaRequest, WatchRequest,
+    DeregisterRequest, GetReplicaIdRequest, Hello, Instance, KeepaliveRequest, LeaseRef,
+    RegisterRequest, RemoveReplicaRequest, WatchRequest,
 };
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
@@ -164,9 +165,89 @@ async fn revoked_client_loses_its_streams_on_all_replicas_and_cannot_return() {
     let change = revoked[0].change();
     assert_eq!((&*revoked[0].identity, &*change.identity), (CART, ANN));
 
-    assert!(operator.restore(CART).await.expect("restored"));
+    assert!(
+        operator
+            .undo_revocation(CART, false)
+            .await
+            .expect("restored")
+            .changed
+    );
     let accepted = async || rejection(&cluster, cluster.address(2)).await;
     eventually("the client to be accepted again", accepted, Option::is_none).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_accepts_a_new_certificate_and_keeps_rejecting_the_stolen_one() {
+    let mut cluster = Cluster::start_secure(1).await;
+    assert_eq!(rejection(&cluster, cluster.address(1)).await, None);
+    let operator = cluster.operator();
+    operator.revoke(CART, false).await.expect("revoked");
+    let restored = operator.restore(CART).await.expect("restored");
+    assert!(restored.changed && restored.accepts_from.is_some());
+
+    cluster.stop(1).await;
+    cluster.restart(1).await;
+    cluster.wait_until_all_ready().await;
+    let stolen = rejection(&cluster, cluster.address(1))
+        .await
+        .expect("refused");
+    assert!(stolen.contains("revoked"), "{stolen}");
+
+    // Instances need the cutoff too, to reject the stolen key's requests.
+    let channel = cluster.channel_as(1, "service/web");
+    let (mut other, _) = Watch::open_with(DiscoveryClient::new(channel), "web").await;
+    let Some(ResponseKind::Revoked(list)) = other.next_response().await.kind else {
+        panic!("no revocation list");
+    };
+    assert!(list.identities.is_empty() && list.issued_before.contains_key(CART));
+
+    let certificates = cluster.certificates();
+    let directory = certificates.dir_for("service/cart");
+    certificates.issue(
+        "service/cart",
+        SystemTime::now(),
+        Duration::from_secs(3_600),
+        &directory,
+    );
+    assert_eq!(rejection(&cluster, cluster.address(1)).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn job_that_is_not_connected_has_an_alarm_until_it_uses_a_new_certificate() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let cluster = Cluster::start_secure(3).await;
+    let connect_once = async |id, role: &str, age, lifetime| {
+        let certificates = cluster.certificates();
+        certificates.issue(
+            role,
+            SystemTime::now() - age,
+            lifetime,
+            &certificates.dir_for(role),
+        );
+        let mut client = ClusterClient::new(cluster.channel_as(id, role));
+        client
+            .get_replica_id(GetReplicaIdRequest {})
+            .await
+            .expect("connected");
+    };
+    let alarms = async || {
+        let status = cluster.operator().cluster_status().await.expect("a status");
+        trimtab_tests::alarms::text(&status.alarms)
+    };
+
+    connect_once(1, "backup/daily", DAY * 5, DAY * 6).await;
+    connect_once(1, "backup/cron", DAY * 85, DAY * 90).await;
+    let expected = "the latest certificate that spiffe://trimtab/backup/cron has used expires";
+    eventually("the alarm", alarms, |text| {
+        text.contains(expected) && !text.contains("daily")
+    })
+    .await;
+
+    connect_once(2, "backup/cron", Duration::ZERO, DAY * 90).await;
+    eventually("the alarm to resolve", alarms, |text| {
+        !text.contains("backup/")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -49,6 +49,7 @@ mod slow_link;
 mod sources;
 mod standard_services;
 mod status;
+mod tenants;
 mod version_skew;
 mod watching;
 mod xds;

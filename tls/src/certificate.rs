@@ -14,6 +14,9 @@ use x509_cert::der::Decode as _;
 /// backdated by more than its lifetime.
 pub const CLOCK_SKEW: Duration = Duration::from_secs(300);
 
+/// The subject organization that marks a certificate as backdated by exactly [`CLOCK_SKEW`].
+pub(crate) const ORGANIZATION: &str = "trimtab cert";
+
 /// A certificate's identity and validity period.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Certificate {
@@ -22,6 +25,9 @@ pub struct Certificate {
     pub not_before: u64,
     /// End of the validity period (inclusive), in Unix seconds.
     pub not_after: u64,
+    /// When the certificate was issued, in Unix seconds. Unless `trimtab cert` issued it, this is
+    /// `not_before`, which the issuer may have backdated.
+    pub issued_at: u64,
 }
 
 /// The name that a certificate authenticates.
@@ -78,11 +84,16 @@ impl Certificate {
             }
         };
 
-        Ok(Certificate {
+        let mut parsed = Certificate {
             identity: Identity(identity),
             not_before: validity.not_before,
             not_after: validity.not_after,
-        })
+            issued_at: validity.not_before,
+        };
+        if is_issued_by_trimtab(certificate) {
+            parsed.issued_at = parsed.not_after - parsed.lifetime();
+        }
+        Ok(parsed)
     }
 
     /// Returns the certificate's lifetime in seconds, excluding the [`CLOCK_SKEW`] backdating.
@@ -111,6 +122,14 @@ impl Certificate {
         let total = self.not_after.saturating_sub(self.not_before);
         self.not_after - total * 3 / 10
     }
+}
+
+fn is_issued_by_trimtab(certificate: &CertificateDer<'_>) -> bool {
+    let Ok(parsed) = CertificateInner::<Raw>::from_der(certificate) else {
+        return false;
+    };
+    let organization = parsed.tbs_certificate().subject().organization();
+    organization.is_ok_and(|name| name.is_some_and(|name| name.value() == ORGANIZATION))
 }
 
 /// Returns whether a URI is acceptable as an identity.

@@ -85,7 +85,7 @@ fn describe_alert(alert: &AlertDescription) -> String {
             "the server rejected {CERTIFICATE_FILE} because its CA is unknown or has expired"
         ),
         AlertDescription::CertificateRevoked => {
-            format!("the server rejected {CERTIFICATE_FILE} because its identity was revoked")
+            format!("the server rejected {CERTIFICATE_FILE} because it was revoked")
         }
         AlertDescription::CertificateRequired => {
             "the server requires a client certificate, but none was sent".to_owned()

@@ -4,7 +4,6 @@
 //! therefore reread on use, at most once per second. If a reload fails, the previous credentials
 //! stay in use.
 
-use std::collections::HashSet;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,6 +27,7 @@ use crate::certificate::{Certificate, CertificateChain, CertificateError, Identi
 pub use crate::directory::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 use crate::path::{self, Usage};
 use crate::provider::PROVIDER;
+use crate::revocations::Revocations;
 use crate::verify::{ClientVerifier, Expected, ExpiredClients, Revoked, ServerVerifier};
 
 mod bundle;
@@ -147,9 +147,9 @@ impl Credentials {
         self.refresh_files().problem()
     }
 
-    /// Replaces the set of revoked identities, which applies to both clients and servers.
-    pub fn set_revoked(&self, identities: HashSet<Identity>) {
-        self.inner.settings.revoked.set(identities);
+    /// Replaces the revocation list, which applies to both clients and servers.
+    pub fn set_revoked(&self, revocations: Revocations) {
+        self.inner.settings.revoked.set(revocations);
     }
 
     /// Returns whether `identity` is revoked.
@@ -157,8 +157,13 @@ impl Credentials {
         self.inner.settings.revoked.contains(identity)
     }
 
-    /// Subscribes to the set of revoked identities.
-    pub fn revoked(&self) -> watch::Receiver<HashSet<Identity>> {
+    /// Returns whether `certificate` is revoked, even if its identity no longer is.
+    pub fn rejects(&self, certificate: &Certificate) -> bool {
+        self.inner.settings.revoked.rejects(certificate)
+    }
+
+    /// Subscribes to the revocation list.
+    pub fn revoked(&self) -> watch::Receiver<Revocations> {
         self.inner.settings.revoked.subscribe()
     }
 

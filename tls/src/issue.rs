@@ -13,7 +13,7 @@ use rcgen::{
 };
 
 use crate::ca_file;
-use crate::certificate::CLOCK_SKEW;
+use crate::certificate::{CLOCK_SKEW, ORGANIZATION};
 use crate::credentials::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 use crate::roles::{Role, TRUST_DOMAIN};
 
@@ -133,6 +133,9 @@ impl Authority {
         parameters
             .distinguished_name
             .push(DnType::CommonName, role.to_string());
+        parameters
+            .distinguished_name
+            .push(DnType::OrganizationName, ORGANIZATION);
 
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = vec![

@@ -25,11 +25,13 @@ pub mod limited_socket;
 mod path;
 pub mod probe;
 mod provider;
+mod revocations;
 pub mod roles;
 mod verify;
 
 pub use ca_file::CaFile;
 pub use certificate::{Certificate, Identity};
 pub use credentials::{Credentials, TlsError};
+pub use revocations::Revocations;
 pub use roles::{Role, RoleMapping};
 pub use verify::Expected;

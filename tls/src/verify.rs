@@ -1,6 +1,6 @@
 //! Peer certificate verification, including revocation and a grace period for expired certificates.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use crate::certificate::{Certificate, Identity};
 use crate::path;
+use crate::revocations::Revocations;
 use crate::roles::{Role, RoleMapping};
 
 /// The identity that a client requires from a server.
@@ -205,9 +206,7 @@ impl ServerCertVerifier for ServerVerifier {
         // to parse and is accepted, since there's nothing to revoke. Only `Expected::HostName` lets
         // such a certificate get this far.
         match Certificate::parse(end_entity) {
-            Ok(server) if self.revoked.contains(&server.identity) => {
-                Err(CertificateError::Revoked.into())
-            }
+            Ok(server) if self.revoked.rejects(&server) => Err(CertificateError::Revoked.into()),
             _ => Ok(ServerCertVerified::assertion()),
         }
     }
@@ -239,30 +238,29 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// The set of revoked identities, shared between clones.
+/// The revocation list, shared between clones.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Revoked(Arc<watch::Sender<HashSet<Identity>>>);
+pub(crate) struct Revoked(Arc<watch::Sender<Revocations>>);
 
 impl Revoked {
-    pub(crate) fn set(&self, identities: HashSet<Identity>) {
+    pub(crate) fn set(&self, revocations: Revocations) {
         self.0.send_if_modified(|current| {
-            let is_changed = *current != identities;
-            *current = identities;
+            let is_changed = *current != revocations;
+            *current = revocations;
             is_changed
         });
     }
 
-    pub(crate) fn subscribe(&self) -> watch::Receiver<HashSet<Identity>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Revocations> {
         self.0.subscribe()
     }
 
-    /// Returns whether the identity or any of its DNS names is revoked.
     pub(crate) fn contains(&self, identity: &Identity) -> bool {
-        let identities = self.0.borrow();
-        identities.contains(identity)
-            || identity
-                .names()
-                .any(|name| identities.contains(&name.as_str().into()))
+        self.0.borrow().contains(identity)
+    }
+
+    pub(crate) fn rejects(&self, certificate: &Certificate) -> bool {
+        self.0.borrow().rejects(certificate)
     }
 }
 
@@ -393,7 +391,7 @@ impl ClientVerifier {
         }
 
         let certificate = certificate?;
-        if self.revoked.contains(&certificate.identity) {
+        if self.revoked.rejects(&certificate) {
             Err(Rejection {
                 error: CertificateError::Revoked.into(),
                 certificate: Some(certificate),

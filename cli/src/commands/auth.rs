@@ -1,9 +1,10 @@
 //! `trimtab auth`: lists the registry's clients, and revokes or restores identities.
 
 use clap::{Args, Subcommand};
+use humantime::format_rfc3339_seconds;
 use serde::Serialize;
 use trimtab_admin::AdminClient;
-use trimtab_proto::v1::{ReplicaStatus, Revocation, RevokeResponse};
+use trimtab_proto::v1::{GroupRef, ReplicaStatus, Revocation, RevokeResponse};
 use trimtab_tls::Identity;
 use trimtab_tls::roles::parse_identity;
 
@@ -23,12 +24,16 @@ certificates issued by `trimtab cert`, you can use the role as shorthand for the
 for a day after they disconnect. Once `--plaintext` lists no clients, you can restart the replicas
 without --allow-plaintext.
 
+To replace a leaked key, revoke its identity, restore it and issue a new certificate. The old
+certificates stay revoked unless you restore with --undo.
+
 Examples:
   trimtab auth clients --plaintext
   trimtab auth revoke service/cart --reason 'compromised key'
   trimtab auth revoke spiffe://corp/ns/shop/sa/cart
   trimtab auth revoked
-  trimtab auth restore service/cart";
+  trimtab auth restore service/cart
+  trimtab auth restore service/cart --undo";
 
 #[derive(Debug, Args)]
 pub(crate) struct AuthArgs {
@@ -40,10 +45,10 @@ pub(crate) struct AuthArgs {
 enum Command {
     /// List connected clients with their identity, role and certificate expiration
     Clients(clients::ClientsArgs),
-    /// Revoke an identity, closing its connections, rejecting new ones and removing its instances
+    /// Revoke an identity, closing its connections, removing its instances and pausing its rollouts
     Revoke(RevokeArgs),
-    /// Restore access for a revoked identity
-    Restore(IdentityArgs),
+    /// Restore a revoked identity, for certificates issued from now on
+    Restore(RestoreArgs),
     /// List revoked identities
     Revoked,
 }
@@ -55,6 +60,20 @@ struct RevokeArgs {
 
     /// Revoke the identity even if that leaves a service with no ready instances
     #[arg(long)]
+    force: bool,
+}
+
+#[derive(Debug, Args)]
+struct RestoreArgs {
+    #[command(flatten)]
+    args: IdentityArgs,
+
+    /// Undo a mistaken revocation, so that the existing certificates work again
+    #[arg(long)]
+    undo: bool,
+
+    /// Also accept the certificates that an earlier restore left revoked
+    #[arg(long, requires = "undo")]
     force: bool,
 }
 
@@ -73,6 +92,8 @@ struct RestoreReport {
     identity: String,
     /// False if the identity wasn't revoked to begin with.
     changed: bool,
+    /// Certificates issued before this RFC 3339 time are still rejected.
+    accepts_from: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -131,10 +152,12 @@ fn revocation_warnings(
     replicas: &[ReplicaStatus],
 ) -> Vec<String> {
     let mut warnings = Vec::new();
-    if response.changed && response.connections == 0 && response.instance_count == 0 {
+    let was_unused =
+        response.connections == 0 && response.instance_count == 0 && response.paused.is_empty();
+    if response.changed && was_unused {
         warnings.push(format!(
             "this identity had no connections or registered instances. If you misspelled it, \
-             undo with: trimtab auth restore {identity}"
+             undo with: trimtab auth restore {identity} --undo"
         ));
     }
     if replicas.iter().any(|replica| replica.accepts_plaintext) {
@@ -162,26 +185,48 @@ fn revocation_warnings(
     warnings
 }
 
-async fn restore(args: &IdentityArgs, context: &Context) -> Result<(), CliError> {
-    let changed = admin_for(&args.author, context)
-        .restore(args.identity.as_str())
-        .await?;
-
-    let restored = RestoreReport {
-        identity: args.identity.to_string(),
-        changed,
+async fn restore(restore: &RestoreArgs, context: &Context) -> Result<(), CliError> {
+    let RestoreArgs { args, undo, force } = restore;
+    let admin = admin_for(&args.author, context);
+    let identity = args.identity.to_string();
+    let response = if *undo {
+        admin.undo_revocation(&identity, *force).await?
+    } else {
+        admin.restore(&identity).await?
     };
-    context.output.result(&restored, |restored| {
-        let identity = &restored.identity;
-        if restored.changed {
-            format!(
-                "restored access for {identity} and all of its certificates. If any of its keys \
-                 is compromised, run: trimtab auth revoke {identity}\n"
-            )
-        } else {
-            format!("{identity} was not revoked\n")
-        }
-    })
+
+    let accepts_from = response.accepts_from().map(format_rfc3339_seconds);
+    let restored = RestoreReport {
+        identity,
+        changed: response.changed,
+        accepts_from: accepts_from.map(|time| time.to_string()),
+    };
+    context.output.result(&restored, render_restore)?;
+
+    // After an undo, whatever is still revoked was revoked on purpose.
+    if restored.changed && !undo {
+        context.output.note(&format!(
+            "if none of its keys has ever leaked, you can accept the earlier certificates too: \
+             trimtab auth restore {} --undo --force",
+            restored.identity
+        ));
+    }
+    Ok(())
+}
+
+fn render_restore(restored: &RestoreReport) -> String {
+    let identity = &restored.identity;
+    match (&restored.accepts_from, restored.changed) {
+        (Some(time), _) => format!(
+            "{identity} is accepted with certificates issued from {time} on. Earlier ones stay \
+             revoked\n"
+        ),
+        (None, true) => format!(
+            "restored access for {identity} and all of its certificates. If any of its keys is \
+             compromised, run: trimtab auth revoke {identity}\n"
+        ),
+        (None, false) => format!("{identity} was not revoked\n"),
+    }
 }
 
 /// Returns an admin client that attributes its changes to `author`.
@@ -208,12 +253,26 @@ fn render_revocation(revoked: &Revoked) -> String {
     }
 
     let colon = if instances.is_empty() { "" } else { ": " };
-    format!(
+    let mut text = format!(
         "{identity} is revoked\nclosed connections: {}\nremoved instances: {}{colon}{}\n",
         response.connections,
         response.instance_count,
         instances.join(", ")
-    )
+    );
+
+    for GroupRef { service, group } in &response.paused {
+        text += &format!(
+            "paused the rollout of {service} {group}. To roll it back: trimtab rollout abort \
+             {service} {group}\n"
+        );
+    }
+    for GroupRef { service, group } in &response.at_full_traffic {
+        text += &format!(
+            "{service} {group} already has all traffic, and is still being analyzed. To roll it \
+             back: trimtab rollout abort {service} {group}\n"
+        );
+    }
+    text
 }
 
 fn render_revocations(revoked: &[Revocation], uses_tls: bool) -> String {

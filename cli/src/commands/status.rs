@@ -6,7 +6,6 @@ use clap::Args;
 use serde::Serialize;
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
-use trimtab_proto::HIDDEN_AFTER;
 use trimtab_proto::v1::{Alarm, DescribeResponse, Rollout, Severity};
 
 use crate::context::Context;

@@ -5,18 +5,6 @@ use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState};
 
 use crate::output::deploy;
 
-/// Returns whether the rollout is in a terminal state.
-pub(crate) fn has_ended(rollout: &Rollout) -> bool {
-    matches!(
-        rollout.state(),
-        RolloutState::Completed
-            | RolloutState::RolledBack
-            | RolloutState::TakenOver
-            | RolloutState::Passed
-            | RolloutState::NotAnalyzed
-    )
-}
-
 pub(crate) fn is_bake(rollout: &Rollout) -> bool {
     rollout.plan().is_bake
 }

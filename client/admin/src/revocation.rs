@@ -11,13 +11,14 @@ use crate::stubs::cluster;
 enum Action {
     Revoke { force: bool },
     Restore,
+    Undo { force: bool },
 }
 
 impl AdminClient {
     /// Revokes an identity, such as `spiffe://trimtab/service/cart`.
     ///
-    /// Every replica closes the identity's connections and rejects new ones, and any instances it
-    /// registered are removed.
+    /// Every replica closes the identity's connections and rejects new ones, any instances it
+    /// registered are removed, and its rollouts are paused.
     ///
     /// # Errors
     /// Fails if the identity belongs to this client or a cluster member. Unless `force` is set,
@@ -28,13 +29,28 @@ impl AdminClient {
             .await
     }
 
-    /// Restores a revoked identity. Returns `false` if it wasn't revoked.
+    /// Restores a revoked identity for certificates issued from now on. Earlier ones stay revoked.
     ///
     /// # Errors
     /// See the [common errors](AdminClient#errors).
-    pub async fn restore(&self, identity: &str) -> Result<bool, Error> {
-        let response = self.update_revocation(identity, Action::Restore).await?;
-        Ok(response.changed)
+    pub async fn restore(&self, identity: &str) -> Result<wire::RevokeResponse, Error> {
+        self.update_revocation(identity, Action::Restore).await
+    }
+
+    /// Undoes an identity's latest revocation, so that its existing certificates work again.
+    ///
+    /// Certificates that an earlier [`restore`](Self::restore) left revoked are only accepted again
+    /// if `force` is set.
+    ///
+    /// # Errors
+    /// See the [common errors](AdminClient#errors).
+    pub async fn undo_revocation(
+        &self,
+        identity: &str,
+        force: bool,
+    ) -> Result<wire::RevokeResponse, Error> {
+        self.update_revocation(identity, Action::Undo { force })
+            .await
     }
 
     async fn update_revocation(
@@ -45,10 +61,14 @@ impl AdminClient {
         let Author { actor, reason } = self.author.clone();
         let request = wire::RevokeRequest {
             identity: identity.to_owned(),
-            restore: matches!(action, Action::Restore),
+            restore: matches!(action, Action::Restore | Action::Undo { .. }),
+            undo: matches!(action, Action::Undo { .. }),
             actor,
             reason,
-            force: matches!(action, Action::Revoke { force: true }),
+            force: matches!(
+                action,
+                Action::Revoke { force: true } | Action::Undo { force: true }
+            ),
             started_at_revision: Some(self.fetch_revision("Revoke", self.change_timeout).await?),
         };
 

@@ -209,7 +209,7 @@ impl Replicas {
     /// Replaces the list of revoked identities, which applies to replicas, instances and callers.
     pub fn set_revoked(&self, revoked: &wire::RevokedIdentities) {
         if let Some(credentials) = &self.inner.credentials {
-            tls::set_revoked(credentials, &revoked.identities);
+            tls::set_revoked(credentials, revoked);
         }
         *self.first_failover_at() = None;
     }

@@ -42,7 +42,7 @@ pub(crate) fn service_identity(credentials: &Credentials, _: &str) -> String {
     match *credentials {}
 }
 
-pub(crate) fn set_revoked(credentials: &Credentials, _: &[String]) {
+pub(crate) fn set_revoked(credentials: &Credentials, _: &trimtab_proto::v1::RevokedIdentities) {
     match *credentials {}
 }
 

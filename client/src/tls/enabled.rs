@@ -1,6 +1,5 @@
 //! TLS for connections to replicas, to instances, and from callers.
 
-use std::collections::HashSet;
 use std::future::pending;
 use std::io;
 use std::path::Path;
@@ -10,6 +9,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::either::Either;
+use trimtab_proto::v1::RevokedIdentities;
 pub(crate) use trimtab_tls::Credentials;
 pub(crate) use trimtab_tls::accept::ServerStream;
 use trimtab_tls::accept::{AcceptOptions, client_chain};
@@ -17,7 +17,7 @@ use trimtab_tls::certificate::CertificateChain;
 pub(crate) use trimtab_tls::connect::{ClientStream, error_text};
 use trimtab_tls::credentials::GRACE_MAX;
 use trimtab_tls::roles::TRUST_DOMAIN;
-use trimtab_tls::{Expected, Identity, RoleMapping, connect};
+use trimtab_tls::{Expected, Revocations, RoleMapping, connect};
 
 pub(crate) use self::instances::{HandshakeError, InstanceTls};
 use crate::error::Error;
@@ -52,8 +52,15 @@ pub(crate) fn service_identity(credentials: &Credentials, service: &str) -> Stri
 }
 
 /// Replaces the list of revoked peer identities.
-pub(crate) fn set_revoked(credentials: &Credentials, identities: &[String]) {
-    credentials.set_revoked(identities.iter().map(|name| name.as_str().into()).collect());
+pub(crate) fn set_revoked(credentials: &Credentials, revoked: &RevokedIdentities) {
+    let identities = revoked.identities.iter();
+    let cutoffs = revoked.issued_before.iter();
+    credentials.set_revoked(Revocations {
+        identities: identities.map(|name| name.as_str().into()).collect(),
+        issued_before: cutoffs
+            .map(|(name, at)| (name.as_str().into(), *at))
+            .collect(),
+    });
 }
 
 /// Starts TLS on a connection to a replica, if this process has a certificate.
@@ -118,7 +125,7 @@ pub(crate) async fn accept(
 async fn wait_until_rejected(
     chain: Option<CertificateChain>,
     credentials: Credentials,
-    mut revoked: watch::Receiver<HashSet<Identity>>,
+    mut revoked: watch::Receiver<Revocations>,
 ) {
     let Some(chain) = chain else {
         return pending().await;

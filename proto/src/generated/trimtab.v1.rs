@@ -25,10 +25,15 @@ pub struct Instance {
     pub tls_identity: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RevokedIdentities {
     #[prost(string, repeated, tag = "1")]
     pub identities: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(btree_map = "string, uint64", tag = "2")]
+    pub issued_before: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
 }
 #[derive(serde::Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -2061,6 +2066,7 @@ pub enum AlarmKind {
     InstancesSuspect = 5,
     MassExpiry = 6,
     InstanceConflict = 7,
+    NameConflict = 61,
     HighErrorRate = 9,
     ReleaseHighErrorRate = 10,
     ReleaseHighLatency = 11,
@@ -2109,6 +2115,7 @@ impl AlarmKind {
             Self::InstancesSuspect => "ALARM_KIND_INSTANCES_SUSPECT",
             Self::MassExpiry => "ALARM_KIND_MASS_EXPIRY",
             Self::InstanceConflict => "ALARM_KIND_INSTANCE_CONFLICT",
+            Self::NameConflict => "ALARM_KIND_NAME_CONFLICT",
             Self::HighErrorRate => "ALARM_KIND_HIGH_ERROR_RATE",
             Self::ReleaseHighErrorRate => "ALARM_KIND_RELEASE_HIGH_ERROR_RATE",
             Self::ReleaseHighLatency => "ALARM_KIND_RELEASE_HIGH_LATENCY",
@@ -2154,6 +2161,7 @@ impl AlarmKind {
             "ALARM_KIND_INSTANCES_SUSPECT" => Some(Self::InstancesSuspect),
             "ALARM_KIND_MASS_EXPIRY" => Some(Self::MassExpiry),
             "ALARM_KIND_INSTANCE_CONFLICT" => Some(Self::InstanceConflict),
+            "ALARM_KIND_NAME_CONFLICT" => Some(Self::NameConflict),
             "ALARM_KIND_HIGH_ERROR_RATE" => Some(Self::HighErrorRate),
             "ALARM_KIND_RELEASE_HIGH_ERROR_RATE" => Some(Self::ReleaseHighErrorRate),
             "ALARM_KIND_RELEASE_HIGH_LATENCY" => Some(Self::ReleaseHighLatency),
@@ -3276,6 +3284,8 @@ pub struct DescribeResponse {
     #[prost(message, optional, tag = "24")]
     #[serde(rename = "gone_for_ms", serialize_with = "crate::json::milliseconds")]
     pub gone_for: ::core::option::Option<::prost_types::Duration>,
+    #[prost(bool, tag = "29")]
+    pub is_dormant: bool,
     #[prost(message, optional, tag = "25")]
     pub rollout: ::core::option::Option<Rollout>,
     #[prost(message, repeated, tag = "26")]
@@ -5836,6 +5846,8 @@ pub struct RevokeRequest {
     pub identity: ::prost::alloc::string::String,
     #[prost(bool, tag = "2")]
     pub restore: bool,
+    #[prost(bool, tag = "7")]
+    pub undo: bool,
     #[prost(string, tag = "3")]
     pub actor: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
@@ -5846,7 +5858,7 @@ pub struct RevokeRequest {
     pub started_at_revision: ::core::option::Option<u64>,
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RevokeResponse {
     #[prost(bool, tag = "1")]
     pub changed: bool,
@@ -5858,6 +5870,13 @@ pub struct RevokeResponse {
     pub instances: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "5")]
     pub is_replica: bool,
+    #[prost(message, repeated, tag = "6")]
+    pub paused: ::prost::alloc::vec::Vec<GroupRef>,
+    #[prost(message, repeated, tag = "8")]
+    pub at_full_traffic: ::prost::alloc::vec::Vec<GroupRef>,
+    #[prost(message, optional, tag = "7")]
+    #[serde(serialize_with = "crate::json::timestamp")]
+    pub accepts_from: ::core::option::Option<::prost_types::Timestamp>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -114,7 +114,7 @@ function headline(overview) {
   const details = [
     live ? `${plural(live, 'rollout')} in progress` : 'No rollouts in progress',
     search() && `${plural(overview.matching, 'service')} found`,
-    hidden && `${count(hidden)} hidden (no instances for a day)`,
+    hidden && `${count(hidden)} hidden (dormant)`,
   ];
   return h('div', {}, h('h1', {}, title), h('p.muted', {}, details.filter(Boolean).join(' · ')));
 }

@@ -1,6 +1,6 @@
 //! One hour of cluster-wide traffic history per group, used for charts and rollout baselines.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -9,6 +9,7 @@ use trimtab_registry::name::GroupName;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
 
+use crate::dormancy::Dormancy;
 use crate::load::TargetGroup;
 use crate::poll::{Cursor, Poll};
 use crate::rate::Rate;
@@ -36,6 +37,8 @@ pub struct History {
     periods: VecDeque<Period>,
     /// A more detailed history of the last 10 minutes.
     pub recent_history: RecentHistory,
+    /// How long the services without instances have gone without requests.
+    pub dormancy: Dormancy,
 }
 
 #[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -113,6 +116,9 @@ impl History {
                 }
             }
         }
+
+        let requested: HashSet<&str> = rows.iter().map(|row| row.group.service.as_str()).collect();
+        self.dormancy.update(now, registry, &requested);
 
         // Drop periods in the future too, in case the wall clock was set back.
         let retained = now.saturating_sub(RETENTION)..now;

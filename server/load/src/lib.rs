@@ -14,6 +14,7 @@
 
 pub mod causes;
 pub mod dependencies;
+pub mod dormancy;
 pub mod findings;
 mod fisher_test;
 pub mod history;

@@ -9,7 +9,9 @@
 
 mod address_reuse;
 mod allow_source;
+mod certificates;
 mod deploy;
+mod dormancy;
 mod drains;
 mod dry_run;
 mod expire_leases;
@@ -117,6 +119,8 @@ impl Registry {
             Command::SyncInstances(request) => self.sync_instances(at, request),
             Command::AllowSource(request) => self.allow_source(at, request),
             Command::RemoveSource(request) => self.remove_source(at, request),
+            Command::SetDormant(request) => Ok(self.set_dormant(at, request)),
+            Command::RecordCertificate(request) => Ok(self.record_certificate(request)),
             Command::SetClusterVersion(version) => Ok(self.set_cluster_version(*version)),
         }
     }

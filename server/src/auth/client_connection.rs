@@ -300,8 +300,8 @@ impl ClientConnection {
     }
 
     pub fn is_revoked(&self, credentials: &Credentials) -> bool {
-        self.identity()
-            .is_some_and(|identity| credentials.is_revoked(identity))
+        let certificate = self.certificate.as_ref();
+        certificate.is_some_and(|certificate| credentials.rejects(certificate))
     }
 
     /// Returns when the client must reconnect, in Unix seconds, or `u64::MAX` for never.
@@ -622,6 +622,7 @@ mod tests {
             identity: "spiffe://trimtab/service/cart".into(),
             not_before: 0,
             not_after: 100 * DAY,
+            issued_at: 0,
         };
         let expires_after = |day: u64| {
             let now = day * DAY;

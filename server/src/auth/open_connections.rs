@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
-use trimtab_tls::credentials;
+use trimtab_tls::{Certificate, Identity, Role, credentials};
 
 use crate::auth::access::Subject;
 use crate::auth::client_connection::{ClientConnection, REPLICA};
@@ -45,6 +45,8 @@ struct Inner {
     open: Mutex<HashMap<u64, OpenConnection>>,
     /// When each past plaintext client disconnected, in Unix seconds.
     disconnect_times: Mutex<HashMap<PastClient, u64>>,
+    /// See [`OpenConnections::take_command_certificates`].
+    command_certificates: Mutex<HashMap<Identity, Certificate>>,
 }
 
 #[derive(Debug)]
@@ -65,6 +67,8 @@ pub(crate) struct Entry {
 
 impl OpenConnections {
     pub(crate) fn add(&self, client: ClientConnection) -> Entry {
+        self.record_certificate(&client);
+
         let client = Arc::new(client);
         let id = self.inner.next_id.fetch_add(1, Ordering::Relaxed);
         let (close, closed) = oneshot::channel();
@@ -96,6 +100,29 @@ impl OpenConnections {
     /// times in Unix seconds.
     pub fn past_clients(&self) -> HashMap<PastClient, u64> {
         self.disconnect_times().clone()
+    }
+
+    /// Takes the latest certificate of each operator, deployer and backup job that has connected
+    /// since the last call. Unlike other clients, these only connect to run a command.
+    pub(crate) fn take_command_certificates(&self) -> Vec<Certificate> {
+        let certificates = std::mem::take(&mut *self.inner.command_certificates.lock());
+        certificates.into_values().collect()
+    }
+
+    fn record_certificate(&self, client: &ClientConnection) {
+        let (
+            Subject::Role(Role::Operator(_) | Role::Deployer(_) | Role::Backup(_)),
+            Some(certificate),
+        ) = (&client.subject, &client.certificate)
+        else {
+            return;
+        };
+
+        let mut certificates = self.inner.command_certificates.lock();
+        let seen = certificates.get(&certificate.identity);
+        if seen.is_none_or(|seen| seen.issued_at < certificate.issued_at) {
+            certificates.insert(certificate.identity.clone(), certificate.clone());
+        }
     }
 
     fn record_disconnect(&self, client: &ClientConnection) {

@@ -46,11 +46,19 @@ pub enum AnonymousPort {
 pub struct Dialer(pub Option<Arc<TlsSettings>>);
 
 impl TlsSettings {
-    /// Replaces the revocation list with `identities` plus the statically configured ones.
-    pub(crate) fn set_revoked<'a>(&self, identities: impl Iterator<Item = &'a str>) {
-        let configured = self.revoked.iter().cloned();
-        let revoked = identities.map(Into::into).chain(configured).collect();
-        self.credentials.set_revoked(revoked);
+    /// Replaces the revocation list with the registry's, plus the statically configured identities.
+    pub(crate) fn set_revoked(&self, registry: &Registry) {
+        let revoked = registry
+            .revoked()
+            .keys()
+            .map(|identity| identity.as_str().into());
+        let restored = registry.restored().iter();
+        self.credentials.set_revoked(Revocations {
+            identities: revoked.chain(self.revoked.iter().cloned()).collect(),
+            issued_before: restored
+                .map(|(identity, at)| (identity.as_str().into(), at.as_secs()))
+                .collect(),
+        });
     }
 }
 

@@ -1,13 +1,13 @@
 //! Wakes all watch streams on shutdown, health changes and revocations.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use trimtab_tls::Identity;
+use trimtab_tls::Revocations;
 
 use crate::callers::views::notifier::Notifier;
 use crate::raft::health::Health;
@@ -39,7 +39,7 @@ impl ServerState {
     pub async fn run(
         self: Arc<ServerState>,
         mut health: watch::Receiver<Health>,
-        mut revoked: Option<watch::Receiver<HashSet<Identity>>>,
+        mut revoked: Option<watch::Receiver<Revocations>>,
         stop: CancellationToken,
         on_change: impl Fn(),
     ) {

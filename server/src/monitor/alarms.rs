@@ -85,6 +85,7 @@ fn severity(kind: AlarmKind) -> Severity {
         | AlarmKind::InstancesSuspect
         | AlarmKind::MassExpiry
         | AlarmKind::InstanceConflict
+        | AlarmKind::NameConflict
         | AlarmKind::ReleaseHighErrorRate
         | AlarmKind::ReleaseHighLatency
         | AlarmKind::TrafficSplitMismatch

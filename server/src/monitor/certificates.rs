@@ -2,13 +2,16 @@
 //!
 //! Times are Unix timestamps in seconds.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashSet};
 
 use trimtab_proto::v1::{CertificateStatus, ExpiringCertificate, ReplicaStatus};
-use trimtab_tls::Identity;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::state::Registry;
+use trimtab_tls::{Identity, Role, RoleMapping};
 
 use crate::monitor::Monitor;
+use crate::wall_clock;
 
 /// Maximum number of identities reported per replica, since an entire fleet's certificates can
 /// expire on the same day.
@@ -60,6 +63,9 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
         };
         add_local(&mut clients, expiring);
     }
+    for expiring in recorded_clients(&monitor.cluster.raft.registry(), &tls.roles) {
+        add_local(&mut clients, expiring);
+    }
 
     let mut ca_keys: Vec<u32> = loaded.ca_keys().map(crc32fast::hash).collect();
     ca_keys.sort_unstable();
@@ -71,6 +77,32 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
     })
 }
 
+/// Returns the recorded certificates that are due for renewal, whether or not they're in use.
+fn recorded_clients(registry: &Registry, roles: &RoleMapping) -> Vec<ExpiringCertificate> {
+    let is_in_use = |name: &str| {
+        let service = ServiceName::parse(name)
+            .ok()
+            .and_then(|name| registry.service(&name));
+        service.is_some_and(|service| !service.is_dormant())
+    };
+    let is_needed = |identity: &str| match roles.role(&identity.into()) {
+        // A deleted service's deploy job has nothing left to renew its certificate for.
+        Some(Role::Deployer(services)) => services.iter().any(|name| is_in_use(name)),
+        role => role.is_some(),
+    };
+
+    let now = wall_clock::now();
+    registry
+        .certificates()
+        .filter(|(identity, expiry)| expiry.renewal_due <= now && is_needed(identity.as_str()))
+        .map(|(identity, expiry)| ExpiringCertificate {
+            identity: identity.to_string(),
+            expires_at: expiry.expires_at.as_secs(),
+            ..ExpiringCertificate::default()
+        })
+        .collect()
+}
+
 /// Merges the expiring client certificates from all replicas, soonest expiration first.
 pub(super) fn expiring_clients(replicas: &[ReplicaStatus]) -> Vec<ExpiringCertificate> {
     let mut clients = Clients::new();
@@ -79,7 +111,11 @@ pub(super) fn expiring_clients(replicas: &[ReplicaStatus]) -> Vec<ExpiringCertif
         merge_client(&mut clients, client.clone());
     }
 
+    // A recorded certificate only needs its own entry if no replica has seen it recently.
+    let connected = clients.values().filter(|client| client.connections > 0);
+    let connected: HashSet<String> = connected.map(|client| client.identity.clone()).collect();
     let mut clients: Vec<ExpiringCertificate> = clients.into_values().collect();
+    clients.retain(|client| client.connections > 0 || !connected.contains(&client.identity));
     clients.sort_by_key(|client| client.expires_at);
     clients
 }

@@ -125,7 +125,29 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
             describe_unrouted(name, *revision, groups, &details.stored, &callers.count)
         }
     };
-    service_health::summarize(description)
+    service_health::summarize(DescribeResponse {
+        is_dormant: details.stored.is_dormant,
+        ..description
+    })
+}
+
+/// Describes the dormant services, which takes nothing but the registry's state.
+pub(super) fn describe_dormant(registry: &Registry, now: Timestamp) -> Vec<DescribeResponse> {
+    let facts = Facts::default();
+    let dormant = registry.services().filter(|service| service.is_dormant());
+    let described = dormant.map(|service| {
+        let service = ServiceFacts {
+            name: service.name().clone(),
+            state: ServiceState::new(service),
+            details: ServiceDetails {
+                stored: StoredState::read(registry, service.name(), now),
+                now,
+                ..ServiceDetails::default()
+            },
+        };
+        describe(&service, &facts)
+    });
+    described.collect()
 }
 
 /// Describes a service that has a route.

@@ -42,9 +42,20 @@ enum Scope {
     One(ServiceName),
     /// Up to `limit` services whose names sort after `after`. Replicas return only totals, since
     /// full lists would be too large.
-    Page { after: String, limit: usize },
-    /// Up to a page of services, selected by name. Replicas return only totals.
+    Page {
+        after: String,
+        limit: usize,
+        dormant: Dormant,
+    },
+    /// Up to a page of services that aren't dormant, selected by name. Replicas return only totals.
     Named(Vec<ServiceName>),
+}
+
+/// Whether a page includes dormant services.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum Dormant {
+    Include,
+    Skip,
 }
 
 /// The services in a scope at a single revision. The vectors are parallel, with one entry per
@@ -155,13 +166,27 @@ impl Monitor {
     /// Returns `UNAVAILABLE` if this replica hasn't caught up.
     pub(crate) async fn describe_all(
         &self,
+        request: DescribeAllRequest,
+    ) -> Result<DescribeAllResponse, Status> {
+        self.describe_services(request, Dormant::Include).await
+    }
+
+    pub(super) async fn describe_services(
+        &self,
         DescribeAllRequest { after, limit }: DescribeAllRequest,
+        dormant: Dormant,
     ) -> Result<DescribeAllResponse, Status> {
         let limit = match limit {
             0 => SERVICES_PER_PAGE_MAX,
             limit => limit.min(SERVICES_PER_PAGE_MAX),
         } as usize;
-        let (facts, _) = self.gather(Scope::Page { after, limit }).await?;
+        let (facts, _) = self
+            .gather(Scope::Page {
+                after,
+                limit,
+                dormant,
+            })
+            .await?;
 
         let mut alarms = alarms::replica::registry_alarms(self, facts.possibly_stale);
         if !facts.possibly_stale {
@@ -190,7 +215,7 @@ impl Monitor {
         })
     }
 
-    /// Like [`Self::describe_all`], but for those of `names` that exist.
+    /// Like [`Self::describe_all`], but for those of `names` that exist and aren't dormant.
     pub(super) async fn describe_named(
         &self,
         names: &[ServiceName],
@@ -396,10 +421,19 @@ impl Scope {
     fn services<'a>(&'a self, registry: &'a Registry) -> Vec<&'a Service> {
         match self {
             Scope::One(name) => registry.service(name).into_iter().collect(),
-            Scope::Page { after, limit } => registry.services_after(after).take(*limit).collect(),
+            Scope::Page {
+                after,
+                limit,
+                dormant,
+            } => registry
+                .services_after(after)
+                .filter(|service| *dormant == Dormant::Include || !service.is_dormant())
+                .take(*limit)
+                .collect(),
             Scope::Named(names) => names
                 .iter()
                 .filter_map(|name| registry.service(name))
+                .filter(|service| !service.is_dormant())
                 .collect(),
         }
     }

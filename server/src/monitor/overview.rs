@@ -8,7 +8,6 @@ use std::time::Duration;
 use serde::Deserialize;
 use tokio::time::Instant;
 use tonic::Status;
-use trimtab_proto::HIDDEN_AFTER;
 use trimtab_proto::screens::v1alpha1::Overview;
 use trimtab_proto::urgency::sort_by_urgency;
 use trimtab_proto::v1::{
@@ -21,6 +20,8 @@ use trimtab_registry::timestamp::Timestamp;
 
 use crate::convert;
 use crate::monitor::Monitor;
+use crate::monitor::describe::describe_dormant;
+use crate::monitor::gather::Dormant;
 use crate::wall_clock;
 
 const ROLLOUTS_MAX: usize = 100;
@@ -42,7 +43,7 @@ pub(crate) struct RegistryStatus {
     pub(crate) at: Timestamp,
     /// When the failing services were last checked, which is `at` or later.
     pub(super) checked_at: Timestamp,
-    /// The services, sorted by urgency and then by name.
+    /// The services that aren't dormant, sorted by urgency and then by name.
     pub(crate) services: Vec<DescribeResponse>,
     /// Alarms about the registry.
     pub(crate) alarms: Vec<Alarm>,
@@ -60,7 +61,7 @@ pub(crate) struct Selection {
     pub(crate) search: String,
     pub(crate) offset: usize,
     pub(crate) limit: usize,
-    /// Whether to include services that have had no instances for a day or more.
+    /// Whether to include dormant services.
     pub(crate) all: bool,
     /// The column to sort by. With `None`, services are sorted by urgency and then by name.
     /// Unhealthy services are always first.
@@ -108,13 +109,15 @@ impl Monitor {
         let started_at = Instant::now();
         let at = wall_clock::now();
 
-        let mut description = self.describe_all(DescribeAllRequest::default()).await?;
+        let mut description = self
+            .describe_services(DescribeAllRequest::default(), Dormant::Skip)
+            .await?;
         while description.more
             && let Some(last) = description.services.last()
         {
             let after = last.service.clone();
             let page = self
-                .describe_all(DescribeAllRequest { after, limit: 0 })
+                .describe_services(DescribeAllRequest { after, limit: 0 }, Dormant::Skip)
                 .await?;
             description.services.extend(page.services);
             description.possibly_stale |= page.possibly_stale;
@@ -134,8 +137,16 @@ impl Monitor {
         let mut rollouts = self.recent_rollouts(ROLLOUTS_MAX, &alarms).await;
         rollouts.retain(|rollout| visible_rollout_ids.contains(&rollout.id));
 
+        // Pages list dormant services separately, so drop any that have just become dormant.
+        let registry = self.cluster.raft.registry();
+        description.services.retain(|described| {
+            let name = described.service.parse().ok();
+            let service = name.and_then(|name| registry.service(&name));
+            !service.is_some_and(Service::is_dormant)
+        });
+
         Ok(RegistryStatus {
-            registry: self.cluster.raft.registry(),
+            registry,
             started_at,
             at,
             checked_at: at,
@@ -222,9 +233,16 @@ impl RegistryStatus {
     }
 
     pub(crate) fn page(&self, selection: &Selection) -> Overview {
-        let is_visible =
-            |service: &&DescribeResponse| selection.all || service.gone_for() < Some(HIDDEN_AFTER);
-        let visible = self.services.iter().filter(is_visible);
+        let (dormant, hidden) = if selection.all {
+            (describe_dormant(&self.registry, self.at), 0)
+        } else {
+            let services = self.registry.services();
+            (
+                Vec::new(),
+                services.filter(|service| service.is_dormant()).count(),
+            )
+        };
+        let visible = self.services.iter().chain(&dormant);
         let unhealthy = visible.clone().filter(|service| is_unhealthy(service));
 
         let search = selection.search.to_ascii_lowercase();
@@ -255,7 +273,7 @@ impl RegistryStatus {
             more: matching.saturating_sub(selection.offset) > selection.limit,
             possibly_stale: self.possibly_stale,
             alarms: self.alarms.clone(),
-            hidden: (self.services.len() - total) as u32,
+            hidden: hidden as u32,
             total: total as u32,
             matching: matching as u32,
             unhealthy: unhealthy.count() as u32,

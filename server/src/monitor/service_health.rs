@@ -14,6 +14,9 @@ const DEGRADED_ERRORS_MIN: u64 = 2;
 
 /// Fills in the fields derived from the service's groups, callers and alarms.
 pub(super) fn summarize(mut description: DescribeResponse) -> DescribeResponse {
+    if description.is_dormant {
+        description.alarms.clear();
+    }
     for alarm in &mut description.alarms {
         alarm.service.clone_from(&description.service);
     }
@@ -63,7 +66,7 @@ fn health(description: &DescribeResponse) -> ServiceHealth {
         && errors >= successes
         && description.settles_within.is_none();
 
-    if description.gone_for.is_some() {
+    if description.gone_for.is_some() || description.is_dormant {
         ServiceHealth::Gone
     } else if has_alarms && description.groups.iter().any(serves) {
         ServiceHealth::Degraded

@@ -9,6 +9,7 @@ use trimtab_registry::history::{ChangeKind, Provenance};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rejection::TooFewReady;
 use trimtab_registry::route::Route;
+use trimtab_registry::source::NameConflict;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
 
@@ -40,6 +41,8 @@ pub(crate) struct StoredState {
     pub(crate) retiring: Vec<GroupName>,
     pub(crate) deploy: DeployState,
     pub(crate) has_sources: bool,
+    pub(crate) name_conflict: Option<NameConflict>,
+    pub(crate) is_dormant: bool,
     /// Groups that have had a rolling update since the latest route change.
     pub(crate) updated_groups: Vec<String>,
     pub(crate) is_route_guessed: bool,
@@ -98,6 +101,8 @@ impl StoredState {
                 .under_analysis(name)
                 .and_then(|rollout| alarms::rollout::bypass_alarm(rollout, service)),
             has_sources: registry.has_owning_source(name),
+            name_conflict: registry.name_conflict(name),
+            is_dormant: service.is_dormant(),
             updated_groups: updates
                 .filter_map(|change| change.subject.clone())
                 .collect(),

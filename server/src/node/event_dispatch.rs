@@ -10,7 +10,6 @@ use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
-use trimtab_registry::text::Identity;
 
 use crate::audit::Audit;
 use crate::auth::open_connections::OpenConnections;
@@ -41,16 +40,18 @@ impl EventDispatcher {
     /// Closes existing connections from revoked identities and rejects new ones.
     fn apply_revocations(&self, registry: &Registry) {
         let Some(tls) = &self.tls else { return };
-        tls.set_revoked(registry.revoked().keys().map(Identity::as_str));
+        tls.set_revoked(registry);
         self.connections
             .close(|client| client.is_revoked(&tls.credentials));
     }
 
-    /// Discards load reports for deleted groups, and records drains, analyses and route changes.
+    /// Discards load reports for deleted groups and dormant services, and records drains, analyses
+    /// and route changes.
     fn update_reports(&self, registry: &Registry, name: &ServiceName, previous_revision: Revision) {
         let service = registry.service(name);
         self.callers.reports.retain_groups(name, |called_group| {
             service.is_some_and(|service| match called_group {
+                _ if service.is_dormant() => false,
                 Some(group) => service.group(group).is_some(),
                 None => true,
             })

@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 use trimtab_proto::internal::v1::ListOwnClientsRequest;
 use trimtab_proto::v1::{
-    ConnectedClient, ListClientsRequest, ListRevokedResponse, Revocation, RevokeRequest,
+    ConnectedClient, GroupRef, ListClientsRequest, ListRevokedResponse, Revocation, RevokeRequest,
     RevokeResponse,
 };
-use trimtab_registry::command::{Change, Command, Revoke};
+use trimtab_registry::command::{Change, Command, Revoke, RevokeAction};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Actor, Author, Identity, Reason};
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_tls::Role;
 
 use crate::convert;
@@ -37,6 +38,14 @@ impl Operations {
         request: RevokeRequest,
     ) -> Result<RevokeResponse, Status> {
         let mut identities = parse_identities(&request.identity)?;
+        let action = match (request.restore, request.undo) {
+            (false, false) => RevokeAction::Revoke,
+            (true, false) => RevokeAction::Restore,
+            (true, true) => RevokeAction::Undo,
+            (false, true) => {
+                return Err(from_invalid(Invalid::new("undo", true, "requires restore")));
+            }
+        };
         if !request.restore {
             identities = filter_by_role(self, identities)?;
             for identity in &identities {
@@ -54,9 +63,10 @@ impl Operations {
             // Always force the revocation of an operator or replica. They can register instances of
             // any service, and could otherwise use those instances to block their own revocation.
             force: request.force
-                || identities
-                    .iter()
-                    .any(|identity| is_operator_or_replica(self, identity)),
+                || (action == RevokeAction::Revoke
+                    && identities
+                        .iter()
+                        .any(|identity| is_operator_or_replica(self, identity))),
             started: request.started_at_revision.map(Revision),
             ..Change::default()
         };
@@ -69,26 +79,63 @@ impl Operations {
         };
 
         let command = Command::Revoke(Revoke {
-            identities,
-            restore: request.restore,
+            identities: identities.clone(),
+            action,
             change,
         });
-        match self.cluster.raft.propose(command).await? {
-            Outcome::Revoked { changed, removed } => {
-                let instances = removed
-                    .iter()
-                    .take(INSTANCES_MAX)
-                    .map(|key| format!("{}/{}", key.service, key.instance));
-                Ok(RevokeResponse {
-                    changed,
-                    connections,
-                    instance_count: removed.len() as u32,
-                    instances: instances.collect(),
-                    is_replica,
-                })
-            }
-            other => Err(unexpected_outcome(&other)),
-        }
+        let (changed, removed, rollouts) = match self.cluster.raft.propose(command).await? {
+            Outcome::Revoked {
+                changed,
+                removed,
+                rollouts,
+            } => (changed, removed, rollouts),
+            other => return Err(unexpected_outcome(&other)),
+        };
+
+        let accepts_from = match action {
+            RevokeAction::Revoke => None,
+            RevokeAction::Restore | RevokeAction::Undo => self.wait_for_cutoff(&identities).await,
+        };
+        let instances = removed
+            .iter()
+            .take(INSTANCES_MAX)
+            .map(|key| format!("{}/{}", key.service, key.instance));
+        let releases = |is_paused| {
+            let rollouts = rollouts
+                .iter()
+                .filter(|rollout| rollout.is_paused() == is_paused);
+            let canaries = rollouts.flat_map(|rollout| &rollout.canaries);
+            let releases = canaries.map(|canary| GroupRef {
+                service: canary.service.to_string(),
+                group: canary.group.to_string(),
+            });
+            releases.collect()
+        };
+        Ok(RevokeResponse {
+            changed,
+            connections,
+            instance_count: removed.len() as u32,
+            instances: instances.collect(),
+            is_replica,
+            paused: releases(true),
+            at_full_traffic: releases(false),
+            accepts_from: accepts_from.map(convert::timestamp),
+        })
+    }
+
+    /// Waits for the cutoff of restored identities' certificates, and returns it.
+    ///
+    /// The cutoff is rounded up to a whole second, and a script may issue a certificate right away.
+    async fn wait_for_cutoff(&self, identities: &[Identity]) -> Option<Timestamp> {
+        let registry = self.cluster.raft.registry();
+        let cutoffs = identities
+            .iter()
+            .filter_map(|identity| registry.restored().get(identity));
+        let cutoff = *cutoffs.max()?;
+
+        let remaining = cutoff.saturating_duration_since(wall_clock::now());
+        sleep(remaining.min(Duration::from_secs(1))).await;
+        Some(cutoff)
     }
 
     /// Lists the revoked identities.

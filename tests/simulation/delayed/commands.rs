@@ -119,7 +119,11 @@ impl Action {
             }),
             Self::Revoke(revokes) => Command::Revoke(Revoke {
                 identities: vec![Identity::parse("dns:cart.test").expect("an identity")],
-                restore: !revokes,
+                action: if revokes {
+                    RevokeAction::Revoke
+                } else {
+                    RevokeAction::Undo
+                },
                 change,
             }),
             Self::StartRollout => Command::StartRollout(StartRollout {

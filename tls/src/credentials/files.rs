@@ -125,6 +125,15 @@ impl Files {
         }
 
         let new = contents.parse(settings)?;
+
+        // If the current certificate is revoked too, the list may just be stale: a revoked client
+        // can't learn that its identity was restored until it presents a new certificate.
+        let revoked = &settings.revoked;
+        if revoked.rejects(&new.certificate) && !revoked.rejects(&self.loaded.certificate) {
+            let identity = &new.certificate.identity;
+            let reason = format!("this certificate for {identity} was revoked");
+            return Err(settings.error(CERTIFICATE_FILE, reason));
+        }
         if self.loaded.allows_server_auth && settings.is_server.load(Ordering::Relaxed) {
             new.check_server_auth(&settings.directory)?;
         }
@@ -227,10 +236,6 @@ impl Contents {
         // Verify our own certificate the way peers will, so that a working certificate is never
         // replaced by one that peers would reject.
         let path = path_for(Usage::Client).map_err(|error| invalid(error.to_string()))?;
-        if settings.revoked.contains(&certificate.identity) {
-            let identity = certificate.identity;
-            return Err(invalid(format!("identity {identity} was revoked")));
-        }
 
         let trusted = bundle.trusted_roots(&path.ca, settings.max_grace, now());
         Ok(LoadedCredentials {

@@ -19,7 +19,7 @@ use trimtab_tls::accept::{AcceptOptions, accept};
 use trimtab_tls::connect::connect;
 use trimtab_tls::credentials::{GRACE_MAX, server_name};
 use trimtab_tls::issue::Authority;
-use trimtab_tls::{Certificate, Credentials, Expected, Role, RoleMapping};
+use trimtab_tls::{Certificate, Credentials, Expected, Revocations, Role, RoleMapping};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -199,7 +199,10 @@ async fn reader_and_revoked_replica_cannot_pose_as_replicas() {
     let error = rejection("reader").await.expect("refused");
     assert!(error.contains("not to a registry replica"), "{error}");
     assert_eq!(rejection("replica/3").await, None);
-    client.set_revoked(HashSet::from(["spiffe://trimtab/replica/3".into()]));
+    client.set_revoked(Revocations {
+        identities: HashSet::from(["spiffe://trimtab/replica/3".into()]),
+        ..Revocations::default()
+    });
     let error = rejection("replica/3").await.expect("refused");
     assert!(error.contains("revoked"), "{error}");
     assert_eq!(rejection("replica/2").await, None);
@@ -289,7 +292,10 @@ async fn expired_client_is_tracked_until_renewed_or_revoked() {
 
     rejected().await.expect_err("refused");
     assert_eq!(remembered(), 1);
-    server.set_revoked([identity].into());
+    server.set_revoked(Revocations {
+        identities: [identity].into(),
+        ..Revocations::default()
+    });
     assert_eq!(remembered(), 0);
 }
 

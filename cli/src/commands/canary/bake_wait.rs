@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_seconds;
 use crate::output::heartbeat;
-use crate::output::rollout::{description, has_ended, is_bake};
+use crate::output::rollout::{description, is_bake};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -103,7 +103,7 @@ impl BakeWait {
         let Some(live) = status
             .rollout
             .as_ref()
-            .filter(|rollout| !has_ended(rollout))
+            .filter(|rollout| !rollout.has_ended())
         else {
             return Progress::Ended;
         };

@@ -21,7 +21,7 @@ use super::screen::Screen;
 use super::{CART, CATALOG, FRONTEND};
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_count;
-use crate::output::rollout::{has_ended, share};
+use crate::output::rollout::share;
 
 /// Timeout for each expected event. Generous, because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -229,7 +229,7 @@ impl Scenario<'_> {
         let mut shown_step = None;
         let rollout = poll_until("the rollout to finish", async || {
             let rollout = admin.rollout(&key).await?.rollout().clone();
-            if has_ended(&rollout) {
+            if rollout.has_ended() {
                 return Ok(Some(rollout));
             }
 

@@ -12,7 +12,6 @@ use crate::args::{RecordArgs, positive_duration};
 use crate::change;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::rollout::has_ended;
 
 pub(crate) const EXAMPLES: &str = "\
 Run this after `trimtab canary` or `trimtab switch`. A bake analyzes the release like a rollout
@@ -108,7 +107,7 @@ fn announce(response: &StartRolloutResponse, context: &Context) {
         output.log_progress(&format!(
             "waiting for bake {id}, which has different options, before starting this one"
         ));
-    } else if response.joined && has_ended(response.rollout()) {
+    } else if response.joined && response.rollout().has_ended() {
         output.log_progress(&format!(
             "this deploy was already baked; showing the result of bake {id}"
         ));

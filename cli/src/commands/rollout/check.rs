@@ -15,7 +15,7 @@ use trimtab_proto::v1::{Rollout, RolloutAction};
 use self::shell::Outcome;
 use super::progress::Progress;
 use crate::error::{CliError, ErrorReason};
-use crate::output::rollout::{awaited_step, has_ended, release, releases, service, share};
+use crate::output::rollout::{awaited_step, release, releases, service, share};
 
 #[derive(Debug, Args)]
 pub(super) struct CheckArgs {
@@ -116,7 +116,7 @@ impl CheckRunner {
         // resumed the rollout.
         let is_awaited = awaited == Some(run.step);
         let must_report = |result: &&Outcome| {
-            is_awaited || (matches!(result, Outcome::Failed(_)) && !has_ended(rollout))
+            is_awaited || (matches!(result, Outcome::Failed(_)) && !rollout.has_ended())
         };
         let Some(result) = run.result.as_ref().filter(must_report) else {
             if !is_awaited {
@@ -214,7 +214,7 @@ impl Run {
         // The registry rejected the update. That isn't an error if the rollout has ended in the
         // meantime.
         let current = admin.rollout(&RolloutKey::Id(rollout.id)).await;
-        if current.is_ok_and(|response| has_ended(response.rollout())) {
+        if current.is_ok_and(|response| response.rollout().has_ended()) {
             return Ok(Delivery::Done);
         }
         let hint = format!("{}, but the rollout is unchanged", options.reason);

@@ -6,7 +6,7 @@ use trimtab_proto::v1::{Rollout, RolloutState};
 
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
-use crate::output::rollout::{description, has_ended};
+use crate::output::rollout::description;
 use crate::{replaced, wait};
 
 /// Waits for all callers to ack the rollout's latest weights. Reported times are relative to
@@ -27,7 +27,7 @@ pub(super) async fn wait_for_callers(
 /// Checks that the rollout's latest weight change hasn't been undone. Advancing to a later step
 /// doesn't count as undoing it.
 pub(super) async fn check_in_effect(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
-    if has_ended(rollout) {
+    if rollout.has_ended() {
         return replaced::check_routes(context, &services(rollout), rollout.route_revision).await;
     }
 

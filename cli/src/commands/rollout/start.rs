@@ -13,7 +13,7 @@ use crate::args::{RecordArgs, RequestIdArgs, WaitingArgs, positive_duration, ser
 use crate::change;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::rollout::{has_ended, release};
+use crate::output::rollout::release;
 
 pub(super) const EXAMPLES: &str = "\
 Shifts traffic to GROUP in steps, and holds or rolls back if it's worse than the old release. The
@@ -106,7 +106,7 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
     output.warnings(&response.warnings);
     if response.dry_run {
         output.note(change::DRY_RUN);
-    } else if !has_ended(rollout) {
+    } else if !rollout.has_ended() {
         let release = release(rollout);
         output.note(&format!(
             "to wait for the outcome: trimtab rollout wait {release}"
@@ -119,7 +119,7 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
 }
 
 fn joined_note(rollout: &Rollout) -> String {
-    let advice = if has_ended(rollout) {
+    let advice = if rollout.has_ended() {
         ""
     } else {
         ". To restart it with different flags, add --restart"

@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::deploy::style;
 use crate::output::format::format_age;
-use crate::output::rollout::{canaries, has_ended};
+use crate::output::rollout::canaries;
 use crate::output::table::{BAD, Cell, Table, wrapped};
 use crate::refresh;
 
@@ -94,7 +94,7 @@ fn render_list(rollouts: &[Rollout]) -> String {
     }
 
     let mut rollouts: Vec<&Rollout> = rollouts.iter().collect();
-    rollouts.sort_by_key(|rollout| has_ended(rollout));
+    rollouts.sort_by_key(|rollout| rollout.has_ended());
 
     let mut table = Table::new(&[">ID", "RELEASE", "STATE", ">STARTED"]);
     for rollout in rollouts {

@@ -19,7 +19,7 @@ use crate::actor::default_actor;
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_seconds;
-use crate::output::rollout::{awaited_step, has_ended, is_bake, noun, release};
+use crate::output::rollout::{awaited_step, is_bake, noun, release};
 use crate::signals::shutdown_requested;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -231,7 +231,7 @@ fn has_outcome(rollout: &Rollout) -> bool {
     match rollout.state() {
         RolloutState::Held => true,
         RolloutState::Paused => awaited_step(rollout).is_none(),
-        _ => has_ended(rollout),
+        _ => rollout.has_ended(),
     }
 }
 

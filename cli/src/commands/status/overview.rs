@@ -7,10 +7,9 @@ use trimtab_proto::urgency::sort_by_urgency;
 use trimtab_proto::v1::{Alarm, DescribeAllResponse, DescribeResponse, Rollout, ServiceHealth};
 
 use super::service::{latency_cell, ready_cell};
-use super::{HIDDEN_AFTER, callers_cell, error_cell, rate_cell, rollout_line};
+use super::{callers_cell, error_cell, rate_cell, rollout_line};
 use crate::output::alarm;
 use crate::output::format::format_count;
-use crate::output::rollout::has_ended;
 use crate::output::route::route_line;
 use crate::output::table::{BAD, Cell, DIM, NOTICE, PLAIN, Table, with_command, wrapped};
 
@@ -27,8 +26,7 @@ const COLUMN_WIDTH_MIN: usize = 12;
 /// How long a finished rollout stays in the overview.
 const RECENT_ROLLOUT_WINDOW: Duration = Duration::from_secs(3_600);
 
-/// The services to display. Services that have had no instances for a day are hidden unless `--all`
-/// is set.
+/// The services to display. Dormant ones are hidden unless `--all` is set.
 #[derive(Debug, Serialize)]
 pub(super) struct Listing {
     #[serde(flatten)]
@@ -42,11 +40,7 @@ impl Listing {
         let services = &mut overview.services;
         let count = services.len();
         if !all {
-            services.retain(|status| {
-                status
-                    .gone_for()
-                    .is_none_or(|gone_for| gone_for < HIDDEN_AFTER)
-            });
+            services.retain(|status| !status.is_dormant);
         }
         sort_by_urgency(services);
         let hidden = count - services.len();
@@ -79,8 +73,7 @@ impl Listing {
         text.push_str(&self.render_reroute_note());
         if self.hidden > 0 {
             let hidden = format_count(self.hidden as u64);
-            let note =
-                format!("services without instances for more than a day: {hidden}; see --all");
+            let note = format!("dormant services, unused for more than a day: {hidden}; see --all");
             text.push_str(&wrapped("note:", DIM, &note));
         }
         text
@@ -182,7 +175,7 @@ fn lines_below_row(status: &DescribeResponse) -> String {
 
 fn is_recent(rollout: &Rollout) -> bool {
     let age = rollout.changed_at().and_then(|at| at.elapsed().ok());
-    !has_ended(rollout) || age.unwrap_or_default() < RECENT_ROLLOUT_WINDOW
+    !rollout.has_ended() || age.unwrap_or_default() < RECENT_ROLLOUT_WINDOW
 }
 
 #[cfg(test)]
@@ -267,8 +260,11 @@ note: services routed to a group with no ready instances: zebra. To find
     }
 
     #[test]
-    fn services_that_are_gone_for_a_day_are_hidden() {
-        let gone = gone(HIDDEN_AFTER);
+    fn dormant_services_are_hidden() {
+        let gone = DescribeResponse {
+            is_dormant: true,
+            ..gone(trimtab_proto::HIDDEN_AFTER)
+        };
         let shown = plain(vec![gone.clone()], false);
         assert!(!shown.contains("cart"), "{shown}");
         assert!(shown.contains("more than a day: 1; see --all"), "{shown}");

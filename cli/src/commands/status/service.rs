@@ -24,15 +24,15 @@ const LIST_LENGTH_MAX: usize = 5;
 
 /// Renders a service's status.
 ///
-/// `show_all` includes stopped groups that are hidden by default, and `uses_tls` is whether this
-/// command connects over TLS.
+/// `show_all` includes the stopped groups and departed instances that are hidden by default, and
+/// `uses_tls` is whether this command connects over TLS.
 pub(super) fn render(status: &DescribeResponse, show_all: bool, uses_tls: bool) -> String {
     render_header(status)
         + &render_groups(status, show_all)
         + &render_statuses(status)
         + &render_failing_instances(status)
         + &render_unready_instances(status)
-        + &render_drained_instances(status, uses_tls)
+        + &render_drained_instances(status, show_all, uses_tls)
         + &render_third_party_callers(status, uses_tls)
 }
 
@@ -48,6 +48,12 @@ fn render_header(status: &DescribeResponse) -> String {
     text.push_str(&rules::lines(status.route()));
     if let Some(overrides) = route::non_default_policy(status.route()) {
         text.push_str(&wrapped("policy:", PLAIN, &overrides));
+    }
+
+    if status.is_dormant {
+        let note =
+            "no instances or requests for a day, so alarms and metrics are off until it has either";
+        text.push_str(&wrapped("dormant:", NOTICE, note));
     }
 
     let alarms: Vec<_> = status.alarms.iter().map(without_repeated_status).collect();
@@ -372,7 +378,9 @@ fn render_unready_instances(status: &DescribeResponse) -> String {
 }
 
 /// Lists operator-drained instances, each with the command to undrain it.
-fn render_drained_instances(status: &DescribeResponse, uses_tls: bool) -> String {
+///
+/// Those that have left are only counted once there are many, since most will never come back.
+fn render_drained_instances(status: &DescribeResponse, show_all: bool, uses_tls: bool) -> String {
     let line = |drain: &DrainedInstance| {
         let id = &drain.instance_id;
         let when = format_age(drain.at());
@@ -392,7 +400,20 @@ fn render_drained_instances(status: &DescribeResponse, uses_tls: bool) -> String
         let undrain = format!("trimtab instance undrain {service} {id}");
         with_command("note:", NOTICE, &text, &undrain)
     };
-    status.drained.iter().map(line).collect()
+
+    let (registered, departed): (Vec<_>, Vec<_>) =
+        status.drained.iter().partition(|drain| drain.is_registered);
+    if show_all || departed.len() <= LIST_LENGTH_MAX {
+        return status.drained.iter().map(line).collect();
+    }
+
+    let text = format!(
+        "{} drained instances are no longer registered, and stay drained if they return. To list them:",
+        format_count(departed.len() as u64)
+    );
+    let list = format!("trimtab status {} --all", status.service);
+    registered.into_iter().map(line).collect::<String>()
+        + &with_command("note:", NOTICE, &text, &list)
 }
 
 /// Renders the callers that don't use the client crate, or nothing if there are none.

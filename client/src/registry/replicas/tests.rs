@@ -161,7 +161,10 @@ async fn revocations_are_cleared_after_a_long_outage() {
     // Each response from a replica restarts the timer.
     for _ in 0..2 {
         let identities = vec![one.to_owned()];
-        replicas.set_revoked(&wire::RevokedIdentities { identities });
+        replicas.set_revoked(&wire::RevokedIdentities {
+            identities,
+            ..Default::default()
+        });
         replicas.fail_over(replicas.channel().0);
         sleep(FORGET_REVOKED_AFTER / 2).await;
         replicas.fail_over(replicas.channel().0);

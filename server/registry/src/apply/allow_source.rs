@@ -41,10 +41,13 @@ impl Registry {
             change,
         } = request;
 
-        // There is nothing to do if the namespace is already allowed or denied as requested.
+        // There is nothing to do if the namespace is already allowed or denied as requested, unless
+        // allowing it settles a conflict.
         let is_allowed = self.allowed_in(service).contains(from);
         let should_allow = !deny;
-        if is_allowed == should_allow {
+        let conflict = self.name_conflict(service);
+        let is_disputed = conflict.is_some_and(|conflict| conflict.origin.from == *from);
+        if is_allowed == should_allow && !is_disputed {
             return Ok(unchanged());
         }
 

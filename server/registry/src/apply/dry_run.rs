@@ -67,6 +67,7 @@ impl Registry {
             Outcome::LeasesExpired(_)
             | Outcome::Revoked { .. }
             | Outcome::SourceChanged { .. }
+            | Outcome::Recorded
             | Outcome::ClusterVersion(_) => {}
         }
         Ok(outcome)
@@ -95,6 +96,8 @@ impl Registry {
             | Command::UpdateRollout(_)
             | Command::MoveRollout(_)
             | Command::ConfirmNotification(_)
+            | Command::SetDormant(_)
+            | Command::RecordCertificate(_)
             | Command::SetClusterVersion(_) => self.applied().revision(),
             Command::Shift(request) => {
                 self.newest_route_revision(request.shifts.iter().map(|shift| &shift.service))

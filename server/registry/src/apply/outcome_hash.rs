@@ -73,6 +73,9 @@ impl Registry {
                     for identity in self.revoked().keys() {
                         hash.mix(identity.as_str(), 0);
                     }
+                    for (identity, cutoff) in self.restored() {
+                        hash.mix(identity.as_str(), cutoff.as_millis());
+                    }
                 }
                 // These events are purely informational.
                 Event::InstancesChanged(_)
@@ -108,6 +111,10 @@ fn mix_lease(hash: &mut OutcomeHash, state: &str, key: &LeaseKey) {
 fn mix_route(hash: &mut OutcomeHash, service: &Service) {
     hash.mix(service.name().as_str(), service.route_revision().0);
     hash.mix("instances", service.instances().len() as u64);
+
+    if service.is_dormant() {
+        hash.mix("dormant", 0);
+    }
 
     let Some(route) = service.route() else {
         return;

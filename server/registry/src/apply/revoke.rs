@@ -1,11 +1,13 @@
-//! Revokes and restores identities. Revoking an identity also removes its instances.
+//! Revokes and restores identities. Revoking an identity also removes its instances and pauses
+//! its rollouts.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::model::cluster_changes::{ClusterChange, Subject};
-use crate::model::command::{Change, Revoke};
+use crate::model::command::{Change, Revoke, RevokeAction};
 use crate::model::event::{Event, InstanceChangeKind};
 use crate::model::instance::{Instance, LeaseKey};
 use crate::model::limits::REVOKED_MAX;
@@ -14,24 +16,29 @@ use crate::model::notice::Verb;
 use crate::model::outcome::{Outcome, Output};
 use crate::model::rejection::Rejection;
 use crate::model::revision::Position;
+use crate::model::rollout::Rollout;
 use crate::model::state::Registry;
 use crate::model::text::Identity;
+use crate::model::timestamp::Timestamp;
+
+/// How far a certificate may be backdated, and still count as issued after a restore.
+const BACKDATING_MAX: Duration = Duration::from_secs(300);
 
 impl Registry {
     pub(crate) fn revoke(&mut self, at: Position, request: &Revoke) -> Result<Output, Rejection> {
-        let verb = if request.restore { "restore" } else { "revoke" };
-        let description = match request.identities.as_slice() {
-            [identity] => format!("{verb} {identity}"),
+        let names = match request.identities.as_slice() {
+            [identity] => identity.to_string(),
             identities @ [first, .., last] => {
-                format!("{verb} {} identities, {first} to {last}", identities.len())
+                format!("{} identities, {first} to {last}", identities.len())
             }
-            [] => format!("{verb} no identity"),
+            [] => "no identity".to_owned(),
         };
+        let description = describe(request.action, &names);
 
         let subject = Subject {
             service: None,
             names: request.identities.iter().map(ToString::to_string).collect(),
-            revokes: !request.restore,
+            revokes: request.action == RevokeAction::Revoke,
         };
 
         self.change_cluster_once(&request.change, description, subject, |registry| {
@@ -42,35 +49,64 @@ impl Registry {
     fn set_revoked(&mut self, at: Position, request: &Revoke) -> Result<Output, Rejection> {
         let Revoke {
             identities,
-            restore,
+            action,
             change,
         } = request;
 
         // Skip identities that are already in the requested state.
-        let is_affected =
-            |identity: &&Identity| self.cluster.revoked.contains_key(*identity) == *restore;
+        let is_affected = |identity: &&Identity| {
+            let is_revoked = self.revoked().contains_key(*identity);
+            match action {
+                RevokeAction::Revoke => !is_revoked,
+                RevokeAction::Restore => is_revoked,
+                RevokeAction::Undo => {
+                    is_revoked || (change.force && self.restored().contains_key(*identity))
+                }
+            }
+        };
         let identities: BTreeSet<&Identity> = identities.iter().filter(is_affected).collect();
         let changed = !identities.is_empty();
 
         let mut removed = Vec::new();
         let mut evicted = Vec::new();
-        if !*restore {
-            removed = self.leases_registered_by(&identities);
-            self.check_revocation(&identities, &removed, change)?;
-            evicted = self.revocations_to_evict(&identities)?;
+        match action {
+            RevokeAction::Revoke => {
+                removed = self.leases_registered_by(&identities);
+                self.check_revocation(&identities, &removed, change)?;
+                evicted = self.revocations_to_evict(&identities)?;
+            }
+            RevokeAction::Restore => self.check_restored_limit(&identities)?,
+            RevokeAction::Undo => {}
         }
 
         let mut events = Vec::with_capacity(identities.len());
         for identity in &evicted {
-            events.push(self.restore_identity(at, identity, change));
-        }
-        for identity in identities {
-            let event = if *restore {
-                self.restore_identity(at, identity, change)
-            } else {
-                self.revoke_identity(at, identity, change)
+            let change = Change {
+                force: false,
+                ..change.clone()
             };
-            events.push(event);
+            events.push(self.update_identity(at, identity, RevokeAction::Undo, &change));
+        }
+        for identity in &identities {
+            events.push(self.update_identity(at, identity, *action, change));
+        }
+
+        let mut rollouts = Vec::new();
+        if *action == RevokeAction::Revoke {
+            let is_revoked =
+                |owner: &Identity| identities.iter().any(|identity| has_name(owner, identity));
+            let is_affected = |rollout: &Rollout| is_revoked(&rollout.author.identity);
+            rollouts = self.pause_revoked_rollouts(at, change, is_affected, &mut events);
+
+            // A revoked identity needs no reminder to renew its certificate.
+            let certificates = self.certificates().map(|(owner, _)| owner);
+            let owners: Vec<Identity> = certificates
+                .filter(|owner| is_revoked(owner))
+                .cloned()
+                .collect();
+            for owner in owners {
+                Arc::make_mut(&mut self.cluster).certificates.remove(&owner);
+            }
         }
 
         for leases in removed.chunk_by(|a, b| a.service == b.service) {
@@ -80,22 +116,61 @@ impl Registry {
         }
 
         Ok(Output {
-            outcome: Outcome::Revoked { changed, removed },
+            outcome: Outcome::Revoked {
+                changed,
+                removed,
+                rollouts,
+            },
             events,
         })
     }
 
-    fn revoke_identity(&mut self, at: Position, identity: &Identity, change: &Change) -> Event {
-        let record = self.record_cluster_change(at, format!("revoke {identity}"), change);
-        let revoked = &mut Arc::make_mut(&mut self.cluster).revoked;
-        revoked.insert(identity.clone(), Arc::clone(&record));
+    fn update_identity(
+        &mut self,
+        at: Position,
+        identity: &Identity,
+        action: RevokeAction,
+        change: &Change,
+    ) -> Event {
+        let record = self.record_cluster_change(at, describe(action, identity.as_str()), change);
+        let cluster = Arc::make_mut(&mut self.cluster);
+        let revocation = cluster.revoked.remove(identity);
+
+        match (action, revocation) {
+            (RevokeAction::Revoke, _) => {
+                cluster
+                    .revoked
+                    .insert(identity.clone(), Arc::clone(&record));
+            }
+            (RevokeAction::Restore, Some(revocation)) => {
+                let cutoff = cluster.restored.entry(identity.clone()).or_default();
+                *cutoff = restore_cutoff(revocation.at, change.at).max(*cutoff);
+            }
+            (RevokeAction::Restore, None) => {}
+            // Undoing a mistake must not let in a key that was stolen on an earlier occasion.
+            (RevokeAction::Undo, _) => {
+                if change.force {
+                    cluster.restored.remove(identity);
+                }
+            }
+        }
         Event::ClusterChanged(record)
     }
 
-    fn restore_identity(&mut self, at: Position, identity: &Identity, change: &Change) -> Event {
-        let record = self.record_cluster_change(at, format!("restore {identity}"), change);
-        Arc::make_mut(&mut self.cluster).revoked.remove(identity);
-        Event::ClusterChanged(record)
+    fn check_restored_limit(&self, identities: &BTreeSet<&Identity>) -> Result<(), Rejection> {
+        let added = identities
+            .iter()
+            .filter(|identity| !self.restored().contains_key(**identity));
+        if self.restored().len() + added.count() <= REVOKED_MAX {
+            return Ok(());
+        }
+
+        Err(Rejection::Full {
+            description: "the number of restored identities".to_owned(),
+            limit: REVOKED_MAX as u64,
+            remedy: "undo revocations whose certificates have expired".to_owned(),
+            verb: Some(Verb::RestoreIdentity),
+        })
     }
 
     /// Rejects revoking the author's own identity or, unless forced, removing a service's last
@@ -152,7 +227,7 @@ impl Registry {
             return Err(Rejection::Full {
                 description: "the number of revoked identities".to_owned(),
                 limit: REVOKED_MAX as u64,
-                remedy: "restore identities whose certificates have expired".to_owned(),
+                remedy: "undo revocations whose certificates have expired".to_owned(),
                 verb: Some(Verb::RestoreIdentity),
             });
         }
@@ -179,6 +254,28 @@ impl Registry {
             })
             .collect()
     }
+}
+
+fn describe(action: RevokeAction, identities: &str) -> String {
+    match action {
+        RevokeAction::Revoke => format!("revoke {identities}"),
+        RevokeAction::Restore => format!("restore {identities} for new certificates"),
+        RevokeAction::Undo => format!("restore {identities}"),
+    }
+}
+
+/// Returns the earliest issue time that a restored identity's certificates may have.
+///
+/// The allowance for backdating never reaches back to the revocation, so it can't admit the
+/// certificate that was revoked.
+fn restore_cutoff(revoked_at: Timestamp, restored_at: Timestamp) -> Timestamp {
+    let allowed = restored_at.saturating_sub(BACKDATING_MAX);
+    // Certificates only record whole seconds.
+    Timestamp::from_secs(
+        allowed
+            .as_secs()
+            .max(revoked_at.as_secs().saturating_add(1)),
+    )
 }
 
 /// Returns whether `name` is `identity` itself or one of its DNS names.

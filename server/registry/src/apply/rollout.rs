@@ -5,6 +5,7 @@
 //! atomically updates the rollout and its services' weights. This file contains the handlers'
 //! shared logic, and the checks that the leader runs before proposing a transition.
 
+mod abandoned;
 mod bake;
 mod canary_in_view;
 mod notifications;

@@ -3,11 +3,13 @@
 use super::{
     DecodeError, Field, Message, Wire, enumeration, message, oneof, required_message, unknown,
 };
+use crate::model::cluster_changes::CertificateExpiry;
 use crate::model::command::{
     AdjustInstance, Adjustment, AllowSource, Change, Command, ConfirmNotification, Deregister,
-    ExpireLeases, Expiry, Forget, KnownRoute, MoveRollout, Register, RemoveSource, Revoke,
-    Rollback, RollbackTarget, ServiceShift, SetStatus, Share, Shift, StartRollout, SyncInstances,
-    Target, Teardown, TeardownTarget, Undo, UpdateRollout,
+    ExpireLeases, Expiry, Forget, KnownRoute, MoveRollout, RecordCertificate, Register,
+    RemoveSource, Revoke, RevokeAction, Rollback, RollbackTarget, ServiceShift, SetDormant,
+    SetStatus, Share, Shift, StartRollout, SyncInstances, Target, Teardown, TeardownTarget, Undo,
+    UpdateRollout,
 };
 use crate::model::deploy::KnownDeploy;
 use crate::model::history::Provenance;
@@ -35,6 +37,8 @@ oneof!(Command {
     17 AllowSource: Wire<AllowSource> = [message],
     18 RemoveSource: Wire<RemoveSource> = [message],
     19 ConfirmNotification: Wire<ConfirmNotification> = [message],
+    20 SetDormant: Wire<SetDormant> = [message],
+    21 RecordCertificate: Wire<RecordCertificate> = [message],
 });
 
 message!(Register {
@@ -195,8 +199,32 @@ message!(Forget {
 
 message!(Revoke {
     1 identities: Vec<String> = [string, repeated],
-    2 restore: bool = [bool],
+    2 action: u32 = [uint32],
     3 change: Option<Wire<Change>> = [message, optional],
+});
+
+enumeration!(RevokeAction {
+    0 Revoke,
+    1 Undo,
+    2 Restore,
+});
+
+message!(RecordCertificate {
+    1 identity: String = [string],
+    2 expiry: Option<Wire<CertificateExpiry>> = [message, optional],
+});
+
+message!(CertificateExpiry {
+    1 renewal_due: u64 = [uint64],
+    2 expires_at: u64 = [uint64],
+    3 issued_at: u64 = [uint64],
+});
+
+message!(SetDormant {
+    1 service: String = [string],
+    2 is_dormant: bool = [bool],
+    3 from: u64 = [uint64],
+    4 at: u64 = [uint64],
 });
 
 message!(AdjustInstance {

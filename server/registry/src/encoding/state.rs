@@ -11,7 +11,9 @@ use super::{
 };
 use crate::encoding::snapshot::Snapshot;
 use crate::encoding::stored_service::{StoredInstance, StoredService};
-use crate::model::cluster_changes::{ClusterChange, ClusterRequest, ClusterState, Subject};
+use crate::model::cluster_changes::{
+    CertificateExpiry, ClusterChange, ClusterRequest, ClusterState, Subject,
+};
 use crate::model::command::{Adjustment, Target, TeardownTarget, Undo};
 use crate::model::deploy::{Analysis, Deploy, Driver};
 use crate::model::drain::Drain;
@@ -57,6 +59,8 @@ message!(ClusterState {
     3 allowed: BTreeMap<String, Wire<AllowedNamespaces>> = [btree_map = "string, message"],
     4 requests: Vec<Wire<ClusterRequest>> = [message, repeated],
     5 requests_since: u64 = [uint64],
+    6 restored: BTreeMap<String, u64> = [btree_map = "string, uint64"],
+    7 certificates: BTreeMap<String, Wire<CertificateExpiry>> = [btree_map = "string, message"],
 });
 
 message!(ClusterRequest {
@@ -115,6 +119,7 @@ message!(StoredService {
     18 removed_rollbacks: BTreeMap<String, Wire<RouteChange>> = [btree_map = "string, message"],
     19 canary: Option<String> = [string, optional],
     20 torn_down: Vec<String> = [string, repeated],
+    21 is_dormant: bool = [bool],
 });
 
 message!(SharedAttributes {

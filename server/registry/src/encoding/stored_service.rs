@@ -41,6 +41,7 @@ pub(crate) struct StoredService {
     pub(crate) requests_since: Revision,
     pub(crate) address_reuse: Revision,
     pub(crate) canary: Option<GroupName>,
+    pub(crate) is_dormant: bool,
 }
 
 /// The snapshot representation of an [`Instance`].
@@ -95,6 +96,7 @@ impl From<&Service> for StoredService {
             requests_since: service.requests_since,
             address_reuse: service.address_reuse,
             canary: service.canary.clone(),
+            is_dormant: service.is_dormant,
         }
     }
 }
@@ -221,6 +223,7 @@ impl TryFrom<StoredService> for Service {
         service.requests = stored.requests;
         service.address_reuse = stored.address_reuse;
         service.canary = stored.canary;
+        service.is_dormant = stored.is_dormant;
 
         check_groups(&service)?;
         check_limits(&service)?;

@@ -30,6 +30,17 @@ pub struct ClusterChange {
     pub removed_replica: Option<ReplicaId>,
 }
 
+/// When a certificate needs to be replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CertificateExpiry {
+    /// When it was issued.
+    pub issued_at: Timestamp,
+    /// When its renewal becomes overdue.
+    pub renewal_due: Timestamp,
+    /// When it expires.
+    pub expires_at: Timestamp,
+}
+
 /// State that is stored outside of individual services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClusterState {
@@ -37,6 +48,10 @@ pub(crate) struct ClusterState {
     pub(crate) changes: VecDeque<Arc<ClusterChange>>,
     /// The revoked identities, each with the change that revoked it.
     pub(crate) revoked: BTreeMap<Identity, Arc<ClusterChange>>,
+    /// The restored identities, each with the time before which its certificates stay revoked.
+    pub(crate) restored: BTreeMap<Identity, Timestamp>,
+    /// The latest certificate expiry of each identity that only connects to run commands.
+    pub(crate) certificates: OrdMap<Identity, CertificateExpiry>,
     /// Allowed namespaces by service. An entry can predate its service, and is kept until the
     /// service is forgotten.
     pub(crate) allowed: OrdMap<ServiceName, AllowedNamespaces>,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use prost::bytes::Bytes;
 
+use crate::model::cluster_changes::CertificateExpiry;
 use crate::model::deploy::{Driver, KnownDeploy};
 use crate::model::history::Provenance;
 use crate::model::instance::{DeclaredStatus, InstanceSpec, LeaseKey, Ttl};
@@ -66,6 +67,10 @@ pub enum Command {
     AllowSource(AllowSource),
     /// Remove a source's instances.
     RemoveSource(RemoveSource),
+    /// Mark a service as dormant, or wake it up.
+    SetDormant(SetDormant),
+    /// Record when a client's certificate expires.
+    RecordCertificate(RecordCertificate),
     /// Raise the cluster version: see [`crate::model::state::cluster_version`].
     SetClusterVersion(u32),
 }
@@ -90,7 +95,9 @@ impl Command {
             Self::SyncInstances(request) => Some(&request.identity),
             Self::AllowSource(request) => Some(&request.change.author.identity),
             Self::RemoveSource(request) => Some(&request.change.author.identity),
+            Self::RecordCertificate(request) => Some(&request.identity),
             Self::SetStatus(_)
+            | Self::SetDormant(_)
             | Self::ExpireLeases(_)
             | Self::MoveRollout(_)
             | Self::ConfirmNotification(_)
@@ -383,10 +390,45 @@ pub struct Forget {
 pub struct Revoke {
     /// The identities to revoke or restore.
     pub identities: Vec<Identity>,
-    /// Whether to restore the identities instead of revoking them.
-    pub restore: bool,
+    /// What to do with them.
+    pub action: RevokeAction,
     /// Request metadata, such as the author and reason.
     pub change: Change,
+}
+
+/// A change to an identity's revocation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RevokeAction {
+    /// Reject all of its certificates.
+    Revoke,
+    /// Accept new certificates, but keep rejecting the earlier ones.
+    Restore,
+    /// Cancel the current revocation and, with `force`, what is left of the earlier ones.
+    Undo,
+}
+
+/// Records the expiry of an identity's latest certificate, so that an alarm can warn about it while
+/// the client isn't connected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecordCertificate {
+    /// The certificate's identity.
+    pub identity: Identity,
+    /// The expiry, which is ignored if a newer one is recorded. `None` forgets the identity.
+    pub expiry: Option<CertificateExpiry>,
+}
+
+/// The leader's decision that a service is, or is no longer, dormant. See
+/// [`Service::is_dormant`](crate::service::Service::is_dormant).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SetDormant {
+    /// The service name.
+    pub service: ServiceName,
+    /// Whether the service is dormant.
+    pub is_dormant: bool,
+    /// The service's revision when the decision was made. The command has no effect at any other.
+    pub from: Revision,
+    /// When the leader made the decision.
+    pub at: Timestamp,
 }
 
 /// Overrides an instance's reported status.

@@ -19,8 +19,10 @@ pub const INSTANCES_PER_ADDRESS_MAX: usize = 64;
 pub const HISTORY_MAX: usize = 100;
 /// Maximum number of allowed source namespaces per service.
 pub const NAMESPACES_MAX: usize = 100;
-/// The maximum number of revoked identities.
+/// Maximum number of revoked identities. This applies separately to those that were restored.
 pub const REVOKED_MAX: usize = 1_000;
+/// Maximum number of identities whose certificate expiry is recorded.
+pub const CERTIFICATES_MAX: usize = 10_000;
 /// Approximate limit on history entries across all services. Beyond 10,000 services, each one keeps
 /// a shorter history.
 pub const HISTORY_TOTAL_MAX: usize = 1_000_000;
@@ -34,8 +36,8 @@ pub const REQUESTS_MAX: usize = 100;
 pub const LIVE_ROLLOUTS_MAX: usize = 1_000;
 /// Number of completed rollouts in their hour of monitoring at which no more can start.
 pub const MONITORED_ROLLOUTS_MAX: usize = 3_000;
-/// The maximum number of rollouts under analysis. Either kind can exceed its own limit, because a
-/// rollout is never kept from completing or stepping back.
+/// The maximum number of rollouts under analysis that have instances. Either kind can exceed its
+/// own limit, because a rollout is never kept from completing or stepping back.
 pub const ANALYZED_ROLLOUTS_MAX: usize = LIVE_ROLLOUTS_MAX + MONITORED_ROLLOUTS_MAX;
 /// Maximum number of finished rollouts retained per service.
 pub const ENDED_ROLLOUTS_MAX: usize = 10;

@@ -85,6 +85,8 @@ pub enum Outcome {
         changed: bool,
         /// The instances that were removed because a revoked identity had registered them.
         removed: Vec<LeaseKey>,
+        /// The rollouts that a revoked identity had started, and that are still under analysis.
+        rollouts: Vec<Arc<Rollout>>,
     },
     /// The outcome of any rollout command.
     Rollout {
@@ -111,6 +113,8 @@ pub enum Outcome {
         /// The number of instances that were removed.
         removed: u32,
     },
+    /// The outcome of `SetDormant` and `RecordCertificate`, which no client waits for.
+    Recorded,
     /// The outcome of `SetClusterVersion`: the current version.
     ClusterVersion(u32),
 }

@@ -65,6 +65,7 @@ pub struct Service {
     pub(crate) address_reuse: Revision,
     /// See [`ServiceView::canary`].
     pub(crate) canary: Option<GroupName>,
+    pub(crate) is_dormant: bool,
 }
 
 /// A route that has been planned but not yet applied.
@@ -246,6 +247,12 @@ impl Service {
         self.canary.as_ref()
     }
 
+    /// Returns whether the service has gone so long without instances or reported requests that it
+    /// has probably been deleted. A dormant service isn't monitored, and has no live rollout.
+    pub fn is_dormant(&self) -> bool {
+        self.is_dormant
+    }
+
     fn first_registration_at(&self) -> Option<Timestamp> {
         let newest = self.history.back()?;
         match newest.kind {
@@ -277,6 +284,7 @@ impl Service {
             requests_since: at,
             address_reuse: Revision::default(),
             canary: None,
+            is_dormant: false,
         }
     }
 
@@ -308,6 +316,7 @@ impl Service {
         group.instances += 1;
         group.left_at = Timestamp::UNIX_EPOCH;
         self.instances.insert(instance);
+        self.is_dormant = false;
     }
 
     /// Removes an instance but keeps its group, even if the group is now empty.

@@ -6,8 +6,8 @@
 
 use std::fmt;
 
-use crate::model::name::{LINK_PREFIX, NAME_BYTES_MAX, check_name};
-use crate::model::text::{check_line, checked_text};
+use crate::model::name::{InstanceId, LINK_PREFIX, NAME_BYTES_MAX, check_name};
+use crate::model::text::{Identity, check_line, checked_text};
 
 /// Maximum length of a workload name, in bytes. Fits a Kubernetes kind and object name.
 pub const WORKLOAD_BYTES_MAX: usize = 320;
@@ -100,6 +100,17 @@ impl fmt::Display for Origin {
             workload => write!(f, "{workload} in {}", self.from),
         }
     }
+}
+
+/// Two claims to a service's name, only one of which is backed by a certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NameConflict {
+    /// The Pods that claimed the name by being first.
+    pub origin: Origin,
+    /// An instance that has since registered itself.
+    pub instance: InstanceId,
+    /// The identity that `instance` authenticated with.
+    pub identity: Identity,
 }
 
 /// The sorted list of namespaces that may provide a service's instances.

@@ -10,6 +10,7 @@ mod addresses;
 mod changes;
 mod decisions;
 mod deploys;
+mod dormancy;
 mod encoding;
 mod expire_leases;
 mod forget;

@@ -82,7 +82,7 @@ pub(crate) fn without_revisions(outcome: Outcome) -> Outcome {
         },
         other @ Outcome::SourceChanged { .. } => other,
         expiry @ Outcome::LeasesExpired(_) => expiry,
-        other @ (Outcome::Forgotten { .. } | Outcome::Revoked { .. }) => other,
+        other @ (Outcome::Forgotten { .. } | Outcome::Revoked { .. } | Outcome::Recorded) => other,
         version @ Outcome::ClusterVersion(_) => version,
     }
 }

@@ -1,14 +1,18 @@
 //! Tests for identity revocation and the cluster history.
 
-use trimtab_registry::command::{Command, Revoke};
+use std::time::Duration;
+
+use trimtab_registry::command::{Command, Revoke, RevokeAction};
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{InstanceSpec, Status};
 use trimtab_registry::limits::{HISTORY_MAX, REVOKED_MAX};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Rejection;
+use trimtab_registry::rollout::{Action, Move};
 use trimtab_registry::text::Identity;
 
 use crate::properties::round_trip;
+use crate::rollout::{start_request, update_rollout};
 use crate::world::*;
 
 const CART: &str = "spiffe://trimtab/service/cart";
@@ -19,7 +23,14 @@ fn identity_is_revoked_until_it_is_restored() {
     for (restore, changed) in [(true, false), (false, true), (false, false)] {
         let outcome = world.apply(&revoke(CART, restore));
         let removed = Vec::new();
-        assert_eq!(outcome, Ok(Outcome::Revoked { changed, removed }));
+        assert_eq!(
+            outcome,
+            Ok(Outcome::Revoked {
+                changed,
+                removed,
+                rollouts: Vec::new()
+            })
+        );
     }
     let restored = round_trip(&world.registry);
     let revoked: Vec<_> = restored.revoked().iter().collect();
@@ -58,7 +69,14 @@ fn revoking_an_identity_removes_its_instances() {
 
     let outcome = world.apply(&revoke("dns:b.corp", false));
     let (changed, removed) = (true, vec![lease]);
-    assert_eq!(outcome, Ok(Outcome::Revoked { changed, removed }));
+    assert_eq!(
+        outcome,
+        Ok(Outcome::Revoked {
+            changed,
+            removed,
+            rollouts: Vec::new()
+        })
+    );
     assert_eq!(world.status("s", "a"), None);
     assert_eq!(world.status("s", "b"), Some(Status::Ready));
     let rejected = world.rejected(&register_as("dns:a.corp,b.corp", "a"));
@@ -164,4 +182,103 @@ fn removed_services_are_recorded_in_cluster_history() {
         descriptions.collect::<Vec<_>>(),
         ["forget unused", "end service s"]
     );
+}
+
+/// Changes the revocation of [`CART`] after `seconds`, and returns its cutoff on the same scale.
+fn cutoff_after(world: &mut World, action: RevokeAction, seconds: u64) -> Option<u64> {
+    let mut request = Revoke {
+        identities: vec![Identity::parse(CART).unwrap()],
+        action,
+        change: change(),
+    };
+    request.change.at = change().at.saturating_add(Duration::from_secs(seconds));
+    world.apply(&Command::Revoke(request)).unwrap();
+
+    let cutoff = *round_trip(&world.registry).restored().get(CART)?;
+    Some(cutoff.saturating_duration_since(change().at).as_secs())
+}
+
+#[test]
+fn restore_allows_for_backdating_but_never_reaches_back_to_the_revocation() {
+    for (restored_after, expected) in [(0, 1), (60, 1), (3_600, 3_300)] {
+        let mut world = World::default();
+        cutoff_after(&mut world, RevokeAction::Revoke, 0);
+        let cutoff = cutoff_after(&mut world, RevokeAction::Restore, restored_after);
+        assert_eq!(cutoff, Some(expected));
+        assert!(world.registry.revoked().is_empty());
+    }
+}
+
+#[test]
+fn undoing_a_mistake_keeps_an_earlier_leak_revoked() {
+    let mut world = World::default();
+    cutoff_after(&mut world, RevokeAction::Revoke, 0);
+    cutoff_after(&mut world, RevokeAction::Restore, 10);
+
+    cutoff_after(&mut world, RevokeAction::Revoke, 1_000);
+    assert_eq!(cutoff_after(&mut world, RevokeAction::Undo, 1_010), Some(1));
+    assert!(world.registry.revoked().is_empty());
+    assert_eq!(cutoff_after(&mut world, RevokeAction::Undo, 1_020), Some(1));
+
+    let forced = Revoke {
+        identities: vec![Identity::parse(CART).unwrap()],
+        action: RevokeAction::Undo,
+        change: forced(),
+    };
+    world.apply(&Command::Revoke(forced)).unwrap();
+    assert!(world.registry.restored().is_empty());
+}
+
+const DEPLOYER: &str = "spiffe://trimtab/deployer/s";
+
+fn started_by_deployer() -> World {
+    let mut world = World::with(&[("v1", 4), ("v2", 4)]);
+    let mut request = start_request(&[("s", "v2")]);
+    request.plan.teardown_after_seconds = Some(60);
+    request.change.author.identity = Identity::parse(DEPLOYER).unwrap();
+    world.apply(&Command::StartRollout(request)).unwrap();
+    world
+}
+
+#[test]
+fn revoked_deployers_rollout_stops_advancing_but_can_roll_back() {
+    let mut world = started_by_deployer();
+    world.apply(&revoke(CART, false)).unwrap();
+    assert_eq!(world.summary(), "progressing: v1=9900 v2=100");
+
+    let Ok(Outcome::Revoked { rollouts, .. }) = world.apply(&revoke(DEPLOYER, false)) else {
+        panic!("not revoked");
+    };
+    assert_eq!(rollouts, [world.rollout()]);
+    for to in [Move::Advance, Move::Continue] {
+        world.rejected(&world.move_to(to));
+    }
+    world.apply_move(Move::RollBack);
+    assert_eq!(world.summary(), "rolled back: v1=10000");
+}
+
+#[test]
+fn revoked_deployers_rollout_never_tears_down_the_old_release() {
+    let mut shipped = started_by_deployer();
+    shipped.apply(&update_rollout(Action::PromoteAll)).unwrap();
+    assert!(shipped.rollout().awaits_teardown);
+    shipped.apply(&revoke(DEPLOYER, false)).unwrap();
+    assert!(!shipped.rollout().awaits_teardown);
+
+    let mut live = started_by_deployer();
+    live.apply(&revoke(DEPLOYER, false)).unwrap();
+    live.apply(&update_rollout(Action::PromoteAll)).unwrap();
+    assert!(!live.rollout().awaits_teardown);
+}
+
+#[test]
+fn revoked_deployers_rollout_can_still_step_back_from_full_traffic() {
+    let mut world = started_by_deployer();
+    while !world.rollout().has_all_traffic() {
+        world.apply_move(Move::Advance);
+    }
+
+    world.apply(&revoke(DEPLOYER, false)).unwrap();
+    world.apply_move(Move::StepBack);
+    assert!(!world.rollout().has_all_traffic());
 }

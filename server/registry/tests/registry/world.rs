@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, ExpireLeases, Forget, Register,
-    Revoke, Rollback, RollbackTarget, ServiceShift, SetStatus, Share, Shift, Target, Teardown,
-    TeardownTarget,
+    Revoke, RevokeAction, Rollback, RollbackTarget, ServiceShift, SetStatus, Share, Shift, Target,
+    Teardown, TeardownTarget,
 };
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{
@@ -230,7 +230,11 @@ pub(crate) fn revoke_all(identities: &[&str], restore: bool) -> Command {
     change.author.identity = Identity::parse("spiffe://trimtab/operator/ann").unwrap();
     Command::Revoke(Revoke {
         identities: identities.collect(),
-        restore,
+        action: if restore {
+            RevokeAction::Undo
+        } else {
+            RevokeAction::Revoke
+        },
         change,
     })
 }

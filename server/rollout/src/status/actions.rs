@@ -71,6 +71,23 @@ impl Situation<'_> {
             list: Vec::new(),
         };
 
+        // The service may be down or deleted, so neither remedy is safe to offer as a command.
+        let mut services = self.releases.iter().map(|release| release.service);
+        if let Some(rollout) = live
+            && let Some(empty) = services.find(|service| service.instances().len() == 0)
+        {
+            let name = empty.name();
+            let advice = format!(
+                "Start instances of {name}. If it was deleted, the {} ends after a day, or when an \
+                 operator runs `trimtab forget {name}`",
+                rollout.noun()
+            );
+            suggestions.push(advice, None);
+            if self.releases.len() == 1 {
+                return suggestions.list;
+            }
+        }
+
         if condition == DeployCondition::EveryReleaseFailing {
             let mut advice = "Look for a shared dependency that's down".to_owned();
             if self.diagnosis() != Diagnosis::StepBackDidNotHelp {

@@ -1,16 +1,15 @@
 //! Pushes the revocation list to streaming clients.
 
-use std::collections::HashSet;
-
 use tokio::sync::watch;
 use trimtab_proto::v1::RevokedIdentities;
+use trimtab_tls::Revocations;
 
 use crate::api::Components;
 
 /// Yields the revocation list when a stream opens and after every change. Contains `None` if TLS is
 /// disabled.
 #[derive(Debug)]
-pub(crate) struct RevokedUpdates(Option<watch::Receiver<HashSet<trimtab_tls::Identity>>>);
+pub(crate) struct RevokedUpdates(Option<watch::Receiver<Revocations>>);
 
 impl RevokedUpdates {
     pub(crate) fn new(components: &Components) -> RevokedUpdates {
@@ -31,9 +30,16 @@ impl RevokedUpdates {
         if !revoked.has_changed().unwrap_or(false) {
             return None;
         }
-        let identities = revoked.borrow_and_update();
+        let Revocations {
+            identities,
+            issued_before,
+        } = &*revoked.borrow_and_update();
         Some(RevokedIdentities {
             identities: identities.iter().map(ToString::to_string).collect(),
+            issued_before: issued_before
+                .iter()
+                .map(|(identity, at)| (identity.to_string(), *at))
+                .collect(),
         })
     }
 }

@@ -196,6 +196,15 @@ fn client_alarm(client: &ExpiringCertificate, now: u64) -> Alarm {
         return build_alarm(expiry_alarm_kind(client.expires_at, now), message, advice);
     }
 
+    if client.connections == 0 {
+        let message = format!("the latest certificate that {identity} has used {expiry}");
+        let advice = format!(
+            "If it's no longer needed, run `trimtab auth revoke {identity}`. Otherwise, renew it, \
+             and run any command with the new one"
+        );
+        return build_alarm(expiry_alarm_kind(client.expires_at, now), message, &advice);
+    }
+
     let message = match client.connections {
         1 => format!("1 connection from {identity} uses a certificate that {expiry}"),
         count => format!("{count} connections from {identity} use a certificate that {expiry}"),

@@ -8,7 +8,7 @@ use trimtab_registry::view::ServiceView;
 use super::callers::{self, CallerFacts};
 use super::{
     action, address_conflicts, deploy_advice, instances, mass_expiry, requests, rollout, route,
-    unconfirmed_route,
+    sources, unconfirmed_route,
 };
 use crate::monitor::describe::request_totals;
 use crate::monitor::service_details::ServiceDetails;
@@ -42,7 +42,7 @@ pub(in crate::monitor) fn alarms(
 
     add_uncertain_route(&mut alarms, view, stored);
     add_failing_requests(&mut alarms, view, load, details, is_settled);
-    add_registration_problems(&mut alarms, details);
+    add_registration_problems(&mut alarms, view, details);
     if is_settled {
         alarms.extend(requests::split_mismatch_alarms(view, load));
     }
@@ -102,8 +102,12 @@ fn add_failing_requests(
     }
 }
 
-/// Adds alarms for mass expiries, undersized groups, and address or ID conflicts.
-fn add_registration_problems(alarms: &mut Vec<Alarm>, details: &ServiceDetails) {
+/// Adds alarms for mass expiries, undersized groups, and address, ID or name conflicts.
+fn add_registration_problems(
+    alarms: &mut Vec<Alarm>,
+    view: &ServiceView,
+    details: &ServiceDetails,
+) {
     let stored = &details.stored;
     for expiry in &details.mass_expiries {
         alarms.push(mass_expiry::service_alarm(expiry, details.now));
@@ -112,6 +116,9 @@ fn add_registration_problems(alarms: &mut Vec<Alarm>, details: &ServiceDetails) 
     alarms.extend(address_conflicts::alarms(&stored.conflicts, &stored.claims));
     for (id, registrations) in &details.contested_ids {
         alarms.push(instances::contested_id_alarm(id, *registrations));
+    }
+    if let Some(conflict) = &stored.name_conflict {
+        alarms.push(sources::name_conflict_alarm(&view.service, conflict));
     }
 }
 

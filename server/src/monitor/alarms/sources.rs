@@ -1,15 +1,17 @@
-//! Alarms for stale sources (pure).
+//! Alarms for stale sources, and for Pods that may have taken a name (pure).
 
 use std::time::Duration;
 
 use trimtab_proto::v1::{Alarm, AlarmKind, SourceStatus, StaleNamespace};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::notice::Verb;
 use trimtab_registry::plural::pluralize;
 use trimtab_registry::printable::quoted;
-use trimtab_registry::source::SourceName;
+use trimtab_registry::source::{NameConflict, SourceName};
 use trimtab_registry::timestamp::Timestamp;
 use trimtab_registry::view::ServiceView;
 
-use super::{alarm, command, since};
+use super::{action, alarm, command, since};
 
 /// How long a source may be stale before an alarm fires. This is long enough to ride out a restart
 /// of the sync controller or API server.
@@ -157,6 +159,30 @@ pub(in crate::monitor) fn service_alarms(
         );
     }
     alarms
+}
+
+/// Builds the alarm for a service whose name was claimed by Pods that nobody has vouched for.
+pub(super) fn name_conflict_alarm(service: &ServiceName, conflict: &NameConflict) -> Alarm {
+    let NameConflict {
+        origin,
+        instance,
+        identity,
+    } = conflict;
+    let from = origin.from.to_string();
+    let message = format!(
+        "{origin} claimed the name {service} before {identity} registered instance {instance}"
+    );
+    Alarm {
+        details: vec![format!(
+            "If the Pods aren't part of {service}, they're intercepting its traffic"
+        )],
+        advice: format!(
+            "If they belong, run `trimtab source allow {service} {from}`. Otherwise, switch to the \
+             real release and remove them"
+        ),
+        action: action(Verb::DenySource, service, &from),
+        ..alarm(AlarmKind::NameConflict, message)
+    }
 }
 
 #[cfg(test)]

@@ -241,6 +241,7 @@ mod tests {
             identity: role.to_string().as_str().into(),
             not_before: 0,
             not_after: u64::MAX,
+            issued_at: 0,
         });
         client.subject = Subject::Role(role);
         quotas.for_client(&client)

@@ -179,13 +179,15 @@ impl Registry {
     }
 
     pub(super) fn check_rollout_limit(&self) -> Result<(), Rejection> {
-        // Only count rollouts that are under analysis. A completed rollout can wait weeks for its
-        // teardown, and shouldn't keep other services from starting rollouts.
-        let live = self.rollouts.open().filter(|rollout| rollout.is_live());
-        let monitored = self
-            .rollouts
-            .open()
-            .filter(|rollout| rollout.phase == Phase::Monitoring);
+        // Only count rollouts that have something to analyze. A completed rollout can wait weeks
+        // for its teardown, and a deleted service's can wait a day. Neither should block others.
+        let running = || {
+            self.rollouts
+                .open()
+                .filter(|rollout| self.has_instances(rollout))
+        };
+        let live = running().filter(|rollout| rollout.is_live());
+        let monitored = running().filter(|rollout| rollout.phase == Phase::Monitoring);
         let (kind, limit) = if live.count() >= LIVE_ROLLOUTS_MAX {
             ("in progress", LIVE_ROLLOUTS_MAX)
         } else if monitored.count() >= MONITORED_ROLLOUTS_MAX {

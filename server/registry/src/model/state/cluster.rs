@@ -4,13 +4,14 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::model::cluster_changes::ClusterChange;
+use crate::model::cluster_changes::{CertificateExpiry, ClusterChange};
 use crate::model::command::Change;
 use crate::model::limits::HISTORY_MAX;
 use crate::model::rejection::Rejection;
 use crate::model::revision::Position;
 use crate::model::state::Registry;
 use crate::model::text::Identity;
+use crate::model::timestamp::Timestamp;
 
 impl Registry {
     /// Returns recent cluster-wide changes, newest first.
@@ -21,6 +22,22 @@ impl Registry {
     /// Returns the revoked identities, each with the change that revoked it.
     pub fn revoked(&self) -> &BTreeMap<Identity, Arc<ClusterChange>> {
         &self.cluster.revoked
+    }
+
+    /// Returns the restored identities, each with the time before which its certificates stay
+    /// revoked.
+    pub fn restored(&self) -> &BTreeMap<Identity, Timestamp> {
+        &self.cluster.restored
+    }
+
+    /// Returns the recorded certificate expiries, sorted by identity.
+    pub fn certificates(&self) -> impl Iterator<Item = (&Identity, &CertificateExpiry)> {
+        self.cluster.certificates.iter()
+    }
+
+    /// Returns the recorded expiry of an identity's latest certificate.
+    pub fn certificate(&self, identity: &Identity) -> Option<&CertificateExpiry> {
+        self.cluster.certificates.get(identity)
     }
 
     /// Checks that `identity` hasn't been revoked.

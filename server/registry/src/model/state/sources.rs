@@ -9,7 +9,7 @@ use crate::model::name::{Address, ServiceName};
 use crate::model::notice::Verb;
 use crate::model::rejection::Rejection;
 use crate::model::service::Service;
-use crate::model::source::{SourceName, SourceNamespace};
+use crate::model::source::{NameConflict, SourceName, SourceNamespace};
 use crate::model::state::Registry;
 
 impl Registry {
@@ -48,6 +48,25 @@ impl Registry {
         self.allowed_in(service)
             .iter()
             .any(|from| !from.source.is_link())
+    }
+
+    /// Returns the conflict if a service has both authenticated instances, and Pods from a
+    /// namespace that no operator has allowed.
+    pub fn name_conflict(&self, name: &ServiceName) -> Option<NameConflict> {
+        if !self.has_owning_source(name) || self.is_allowlist_confirmed(name) {
+            return None;
+        }
+
+        let service = self.service(name)?;
+        let mut registered = service.leased_instances();
+        let instance = registered.find(|instance| !instance.registered_by().as_str().is_empty())?;
+        let mut origins = service.instances().filter_map(|instance| instance.origin());
+        let origin = origins.find(|origin| !origin.from.source.is_link())?;
+        Some(NameConflict {
+            origin: origin.clone(),
+            instance: instance.id().clone(),
+            identity: instance.registered_by().clone(),
+        })
     }
 
     /// Removes and returns the imported instances whose addresses are also in use locally.

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
-use trimtab_proto::HIDDEN_AFTER;
 use trimtab_proto::internal::v1::{LoadTotals, RequestTotals, ServiceLoadTotals, TablePeriod};
 use trimtab_proto::latency::BOUNDS_US;
 use trimtab_proto::v1::{DescribeResponse, GroupStatus};
@@ -49,8 +48,10 @@ struct GroupRequests {
 /// highest-ranked services are exported.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 struct Priority {
+    /// Whether the service has instances or callers. A deleted one's rollout still raises alarms.
+    is_in_use: bool,
     has_alarms: bool,
-    has_rollout: bool,
+    has_live_rollout: bool,
     has_requests: bool,
     /// Keeps a low-traffic service's series from disappearing between requests.
     has_callers: bool,
@@ -240,8 +241,12 @@ impl Collector for ServiceMetrics {
 impl Priority {
     fn new(service: &DescribeResponse) -> Priority {
         Priority {
+            is_in_use: service.gone_for.is_none(),
             has_alarms: !service.alarms.is_empty(),
-            has_rollout: service.rollout.is_some(),
+            has_live_rollout: service
+                .rollout
+                .as_ref()
+                .is_some_and(|rollout| !rollout.has_ended()),
             has_requests: service.totals.is_some_and(|totals| totals.requests > 0),
             has_callers: service.callers > 0,
         }
@@ -374,10 +379,7 @@ fn encode_alarms_and_rollouts(
 
 /// Returns the services to export, and how many were omitted because of [`SERVICES_MAX`].
 fn select_services(all: &[DescribeResponse]) -> (Vec<&DescribeResponse>, usize) {
-    let mut services: Vec<_> = all
-        .iter()
-        .filter(|service| service.gone_for() < Some(HIDDEN_AFTER) || !service.alarms.is_empty())
-        .collect();
+    let mut services: Vec<_> = all.iter().collect();
     let omitted = services.len().saturating_sub(SERVICES_MAX);
 
     services.sort_by_key(|service| Reverse(Priority::new(service)));
@@ -461,28 +463,39 @@ fn encode_counters(
 mod tests {
     use std::time::Duration;
 
-    use trimtab_proto::v1::Alarm;
+    use trimtab_proto::v1::{Alarm, Rollout, RolloutState, ServiceTotals};
 
     use super::*;
 
     #[test]
-    fn long_gone_services_have_no_metrics_unless_they_have_alarms() {
-        let service = |name: &str, gone_for: Option<Duration>| DescribeResponse {
-            service: name.to_owned(),
-            gone_for: gone_for.map(crate::convert::duration),
+    fn service_with_traffic_outranks_deleted_and_idle_ones() {
+        let with_rollout = |state: RolloutState| DescribeResponse {
+            rollout: Some(Rollout {
+                state: state.into(),
+                ..Rollout::default()
+            }),
             ..DescribeResponse::default()
         };
-        let mut alarming = service("alarming", Some(HIDDEN_AFTER));
-        alarming.alarms.push(Alarm::default());
+        let abandoned = DescribeResponse {
+            gone_for: Some(crate::convert::duration(Duration::from_secs(60))),
+            alarms: vec![Alarm::default()],
+            ..with_rollout(RolloutState::Held)
+        };
+        let busy = DescribeResponse {
+            service: "busy".to_owned(),
+            totals: Some(ServiceTotals {
+                requests: 1,
+                ..ServiceTotals::default()
+            }),
+            ..DescribeResponse::default()
+        };
 
-        let mut all = vec![service("gone", Some(HIDDEN_AFTER)); SERVICES_MAX];
-        all.push(service("running", None));
-        all.push(service("recent", Some(HIDDEN_AFTER / 2)));
-        all.push(alarming);
+        for crowd in [abandoned, with_rollout(RolloutState::Completed)] {
+            let mut all = vec![crowd; SERVICES_MAX];
+            all.push(busy.clone());
 
-        let (selected, omitted) = select_services(&all);
-        let names: Vec<&str> = selected.iter().map(|one| one.service.as_str()).collect();
-        assert_eq!(names, ["alarming", "running", "recent"]);
-        assert_eq!(omitted, 0, "hidden services don't count toward the limit");
+            let (selected, omitted) = select_services(&all);
+            assert_eq!((selected[0].service.as_str(), omitted), ("busy", 1));
+        }
     }
 }

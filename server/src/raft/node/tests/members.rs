@@ -88,7 +88,7 @@ fn revoked_operator_cannot_change_members() {
     let ann = "spiffe://trimtab/operator/ann";
     let revocation = Command::Revoke(Revoke {
         identities: vec![Identity::parse(ann).expect("is valid")],
-        restore: false,
+        action: trimtab_registry::command::RevokeAction::Revoke,
         change: trimtab_registry::command::Change::default(),
     });
     let proposal_id = ProposalId {
