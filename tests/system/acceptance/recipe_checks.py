@@ -1,8 +1,9 @@
-"""Checks that follow the guides for systemd, sidecars, Nomad and existing proxies."""
+"""Checks that follow the guides for systemd, sidecars, Nomad, proxies and deploy credentials."""
 
 import os
 import shutil
 
+from deploy_credentials import credentials
 from fixture import ROOT, require, until
 from machine import HOST, TOOLS, Traffic, block, get, install, sample, write
 
@@ -259,4 +260,4 @@ def envoy(machine):
     return summary
 
 
-CHECKS = {check.__name__: check for check in (systemd, sidecars, nomad, dns, envoy)}
+CHECKS = {check.__name__: check for check in (systemd, sidecars, nomad, dns, envoy, credentials)}
