@@ -25,6 +25,8 @@ mod outages;
 mod outcomes;
 #[cfg(feature = "full")]
 mod webhook;
+#[cfg(feature = "full")]
+mod year;
 
 const ROLLED_BACK: i32 = 5;
 const HELD: i32 = 6;
