@@ -41,7 +41,8 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
 
     // Above the bake's share, the canary may only look worse because it's under more load.
     let is_above_bake = after.step() > Some(after.plan.bake_step());
-    let is_exempt = is_control_worse || after.plan.report_only || is_above_bake;
+    let may_only_hold = after.plan.report_only || registry.is_fleet_too_small(after);
+    let is_exempt = is_control_worse || may_only_hold || is_above_bake;
     if after.state() == State::Held && !is_exempt {
         let can_roll_back = registry.check_roll_back(after).is_ok()
             && stored_checkpoint(after).control_failure().is_none();
