@@ -233,8 +233,13 @@ def restored_backup(run):
     follow_guide("Restore a backup")
     kubectl(f"wait pods {fixture.REPLICA_PODS} --for condition=Ready --timeout 2m")
 
-    require(trimtab_json("auth restore reader/before-backup --undo")["changed"], "the backup was ignored")
-    require(not trimtab_json("auth restore reader/after-backup --undo")["changed"], "old data survived")
+    require(
+        trimtab_json("auth restore reader/before-backup --undo")["changed"],
+        "the backup was ignored",
+    )
+    require(
+        not trimtab_json("auth restore reader/after-backup --undo")["changed"], "old data survived"
+    )
     until("the instances are ready", lambda: fixture.instances("catalog") == before, 300, 1)
     until(
         "both callers use the restored registry",
