@@ -22,7 +22,7 @@ struct Metrics {
 
 async fn scrape(address: SocketAddr) -> Metrics {
     let mut stream = TcpStream::connect(address).await.expect("connected");
-    let request = b"GET /metrics HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n";
+    let request = b"GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
     stream.write_all(request).await.expect("sent");
     let mut response = String::new();
     stream.read_to_string(&mut response).await.expect("read");

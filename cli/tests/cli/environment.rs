@@ -47,7 +47,7 @@ impl Replica {
 
     fn dropped_log_lines(&self) -> Option<u64> {
         let mut stream = TcpStream::connect(&self.metrics).unwrap();
-        let request = b"GET /metrics HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n";
+        let request = b"GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
         stream.write_all(request).unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();

@@ -185,7 +185,7 @@ fn dns_falls_back_to_dark_group() {
     assert!(!status.contains("alarm:"), "{status}");
 }
 
-const METRICS: &str = "GET /metrics HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n";
+const METRICS: &str = "GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
 
 pub(crate) fn metrics(registry: &Registry) -> String {
     let mut stream = TcpStream::connect(registry.port(1, "http")).unwrap();
