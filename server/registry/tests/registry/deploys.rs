@@ -187,7 +187,9 @@ fn return_warns_that_a_rollback_will_not_undo_it() {
     assert!(warnings.contains("a return to a"), "{warnings}");
 
     let rejection = world.rejected(&rollback("s", Undo::Group(Some(group("a")))));
-    assert_eq!(rejection.next_steps()[0].verb, Verb::Shift);
+    let steps = rejection.next_steps();
+    assert_eq!(steps[0].verb, Verb::RestoreRoute);
+    assert_eq!(steps[1].verb, Verb::Shift);
 }
 
 #[test]
