@@ -1,5 +1,6 @@
 //! A process that reuses a dead instance's address must not receive that instance's traffic.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use trimtab_admin::change::Adjustment;
@@ -196,7 +197,17 @@ async fn address_reuse_evicts_an_instance_that_died_during_a_registry_outage() {
 
 /// Registers an instance from 127.0.0.1 with its service's certificate, and sends no keepalives.
 async fn register_as(cluster: &Cluster, service: &str, id: &str, address: &str) -> v1::LeaseRef {
-    let channel = cluster.channel_as(1, &format!("service/{service}"));
+    register_from(Ipv4Addr::LOCALHOST, cluster, service, id, address).await
+}
+
+async fn register_from(
+    source: Ipv4Addr,
+    cluster: &Cluster,
+    service: &str,
+    id: &str,
+    address: &str,
+) -> v1::LeaseRef {
+    let channel = cluster.channel_from(source, 1, &format!("service/{service}"));
     let request = RegisterRequest {
         service: service.to_owned(),
         instance: Some(v1::Instance {
@@ -241,11 +252,10 @@ async fn cross_service_address_takeover_requires_the_same_host() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hostname_takeover_requires_it_to_resolve_to_the_client() {
     let cluster = Cluster::start_secure(1).await;
-    // This hostname resolves to 127.0.0.2 without a DNS lookup.
-    let other_host = "0x7f000002:9";
+    let other_host = Ipv4Addr::new(127, 0, 0, 2);
     register_as(&cluster, "catalog", "a", "localhost:9").await;
-    register_as(&cluster, "catalog", "b", other_host).await;
-    register_as(&cluster, "cart", "c", other_host).await;
+    register_from(other_host, &cluster, "catalog", "b", "localhost:8").await;
+    register_from(other_host, &cluster, "cart", "c", "localhost:8").await;
     register_as(&cluster, "cart", "d", "localhost:9").await;
     let status = async || {
         let status = cluster.operator().describe("catalog").await;

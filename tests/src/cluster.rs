@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
-use tokio::net::TcpStream;
+use hyper_util::rt::TokioIo;
+use tokio::net::{TcpSocket, TcpStream};
 use tonic::transport::{Channel, Endpoint};
+use tower::service_fn;
 use trimtab_admin::AdminClient;
 use trimtab_client::registry::Replicas;
 use trimtab_proto::v1::cluster_client::ClusterClient;
@@ -21,8 +23,8 @@ use trimtab_proto::v1::{
 use trimtab_registry::replica::ReplicaId;
 use trimtab_server::config::Config;
 use trimtab_server::node::Node;
-use trimtab_tls::connect::Connector;
-use trimtab_tls::{Expected, RoleMapping};
+use trimtab_tls::connect::{ConnectError, Connector, connect};
+use trimtab_tls::{Credentials, Expected, RoleMapping};
 
 use crate::address::unused_address;
 use crate::certificates::Certificates;
@@ -319,14 +321,38 @@ impl Cluster {
         endpoint.connect_with_connector_lazy(self.connector(id, role))
     }
 
+    /// Like [`Cluster::channel_as`], but connects from the loopback address `source`.
+    pub fn channel_from(&self, source: Ipv4Addr, id: u64, role: &str) -> Channel {
+        let address = self.address(id);
+        let (credentials, expected) = self.tls_settings(id, role);
+        let connector = service_fn(move |_| {
+            let (credentials, expected) = (credentials.clone(), expected.clone());
+            async move {
+                let socket = TcpSocket::new_v4()?;
+                socket.bind((source, 0).into())?;
+                let stream = socket.connect(address).await?;
+
+                let host = address.ip().to_string();
+                let stream = connect(stream, &host, &credentials, expected).await?;
+                Ok::<_, ConnectError>(TokioIo::new(stream))
+            }
+        });
+        self.endpoint(id).connect_with_connector_lazy(connector)
+    }
+
     fn connector(&self, id: u64, role: &str) -> Connector {
+        let (credentials, expected) = self.tls_settings(id, role);
+        Connector::new(credentials, expected, false)
+    }
+
+    fn tls_settings(&self, id: u64, role: &str) -> (Credentials, Expected) {
         let credentials = self.certificates().credentials(role);
         let roles = RoleMapping::new(credentials.current().identity(), &[]);
         let expected = Expected::Replica {
             roles: roles.expect("no mappings"),
             id: Some(id),
         };
-        Connector::new(credentials, expected, false)
+        (credentials, expected)
     }
 
     /// Returns a raw `Discovery` client for one replica.
