@@ -11,7 +11,6 @@ use trimtab_client::Error;
 use trimtab_proto::v1::{
     RollbackResponse, Route, RouteChange, SetDrainResponse, ShiftResponse, TeardownResponse,
 };
-use trimtab_registry::command::SERVICES_PER_CHANGE_MAX;
 
 use crate::args::ChangeArgs;
 use crate::context::Context;
@@ -125,12 +124,7 @@ impl<T: Outcome> SubmittedChange<T> {
     ) -> Result<(), CliError> {
         if self.should_wait {
             let revision = self.outcome.revision();
-
-            // A drain can affect more services than one request may wait for.
-            for batch in services.chunks(SERVICES_PER_CHANGE_MAX) {
-                wait::for_acks(context, batch, revision, self.sent_at, &check).await?;
-            }
-            Ok(())
+            wait::for_acks(context, services, revision, self.sent_at, check).await
         } else if args.may_be_replaced() {
             check().await
         } else {

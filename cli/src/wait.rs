@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 use trimtab_proto::v1::{AcksResponse, Laggard};
+use trimtab_registry::command::SERVICES_PER_CHANGE_MAX;
 
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
@@ -107,8 +108,13 @@ async fn collect(
     revision: u64,
     sent_at: Instant,
 ) -> Result<AckReport, CliError> {
+    // A drain can affect more services than one request may wait for.
+    let mut batches = services.chunks(SERVICES_PER_CHANGE_MAX);
+    let first_batch = batches.next().unwrap_or_default();
+    let mut acks = context.admin.acks(first_batch, revision);
+    let mut earlier_batches = AcksResponse::default();
+
     let deadline_for = |extra| Instant::now() + context.remaining_wait_with_extra(extra);
-    let mut acks = context.admin.acks(services, revision);
     let mut last_known = LastKnown::new(context.output);
     let mut last_report: Option<AckReport> = None;
     let mut last_error = None;
@@ -116,7 +122,16 @@ async fn collect(
 
     while let Ok(response) = timeout_at(deadline, last_known.during(acks.next())).await {
         match response {
-            Ok(Some(progress)) => {
+            Ok(Some(mut progress)) => {
+                add_batches(&mut progress, &earlier_batches);
+                if progress.complete
+                    && let Some(batch) = batches.next()
+                {
+                    acks = context.admin.acks(batch, revision);
+                    progress.complete = false;
+                    earlier_batches = progress.clone();
+                }
+
                 let report =
                     AckReport::new(revision, progress, sent_at.elapsed(), last_report.as_ref());
                 last_known.update(report.format_count());
@@ -161,6 +176,18 @@ async fn collect(
     Err(CliError::new(ErrorReason::WaitTimeout, message)
         .hint(OUTAGE_HINT)
         .report("acks", &report))
+}
+
+/// Adds the callers and warnings of batches that have already completed to `progress`.
+fn add_batches(progress: &mut AcksResponse, completed: &AcksResponse) {
+    progress.callers = progress.callers.saturating_add(completed.callers);
+    progress.confirmed = progress.confirmed.saturating_add(completed.confirmed);
+
+    for warning in &completed.warnings {
+        if !progress.warnings.contains(warning) {
+            progress.warnings.push(warning.clone());
+        }
+    }
 }
 
 fn no_response_error(revision: u64, elapsed: Duration, cause: Option<String>) -> CliError {

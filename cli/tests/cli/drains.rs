@@ -3,12 +3,14 @@
 use std::fs::{self, File};
 
 use serde_json::json;
+use trimtab_registry::command::SERVICES_PER_CHANGE_MAX;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::Process;
 use trimtab_tests::registry::Registry;
 
-use crate::process::{TRIMTAB, start_registry, trimtab};
+use crate::changes::Laggard;
+use crate::process::{SHORT_TIMEOUT, TRIMTAB, start_registry, trimtab};
 
 const DRAINED: &str = "an operator has drained";
 const UNDRAINED: &str = "no longer drained";
@@ -165,4 +167,33 @@ fn host_and_zone_drains_appear_in_status_alarms_and_history() {
     registry.until(&["history", "--since", "1s"], |changes| {
         *changes == json!([])
     });
+}
+
+#[test]
+fn drain_of_many_services_is_only_confirmed_once_all_callers_ack() {
+    let registry = start_registry();
+    let services: Vec<String> = (0..=SERVICES_PER_CHANGE_MAX)
+        .map(|index| format!("service-{index:03}"))
+        .collect();
+    let _instances: Vec<Process> = services
+        .iter()
+        .map(|service| registry.register(service, "v1", "a", "127.0.0.1:9041"))
+        .collect();
+
+    let last = services.last().unwrap();
+    let laggard = Laggard::watch(&registry.endpoints(), last);
+    registry.until(&["status", last], |status| status["callers"] == 1);
+
+    let drain = ["drain", "--host", "127.0.0.1", "--force", "--wait"];
+    let drained = registry.run(&[&drain[..], &["--timeout", SHORT_TIMEOUT]].concat());
+    assert_eq!(drained.code, Some(4), "{}", drained.stderr);
+    let output = drained.stdout + &drained.stderr;
+    assert!(output.contains("0 of 1 callers"), "{output}");
+    assert!(!output.contains("there are no callers"), "{output}");
+
+    drop(laggard);
+    let undrained = registry.run(&["undrain", "--host", "127.0.0.1", "--wait"]);
+    assert_eq!(undrained.code, Some(0), "{}", undrained.stderr);
+    let output = undrained.stdout + &undrained.stderr;
+    assert_eq!(output.matches("in effect").count(), 1, "{output}");
 }
