@@ -72,7 +72,8 @@ impl Registry {
                 .service(name)
                 .ok_or_else(|| Missing::Service(name.clone()))?;
             let warnings = service.superseded_warning(earlier).into_iter().collect();
-            Ok(registry.drain_outcome(&request.target, warnings))
+            let selections = registry.select(&request.target);
+            Ok(registry.drain_outcome(&request.target, selections, warnings))
         };
         let operations = [(name, Operation::Adjust(id.clone(), request.adjustment))];
         self.execute_once(at, &request.change, &operations, replay, execute)
@@ -132,7 +133,10 @@ impl Registry {
         if effect == Effect::Changed {
             events = self.publish_drain(at, request);
         }
-        let outcome = self.drain_outcome(target, self.drain_warnings(request));
+
+        let selections = self.select(target);
+        let warnings = self.drain_warnings(request, &selections);
+        let outcome = self.drain_outcome(target, selections, warnings);
         Ok(Output { outcome, events })
     }
 
@@ -192,10 +196,12 @@ impl Registry {
         if is_retry {
             return Ok(Effect::Unchanged);
         }
-        if self.select(target).is_empty() {
+
+        let selections = self.select(target);
+        if selections.is_empty() {
             return Err(missing(target).into());
         }
-        match self.remaining_drains(target).first() {
+        match self.remaining_drains(&selections).first() {
             Some(other) => Err(Rejection::OtherDrain {
                 target: target.clone(),
                 other: other.target.clone(),
@@ -247,6 +253,8 @@ impl Registry {
     }
 
     /// Returns the registered instances that `target` selects, by service.
+    ///
+    /// For a host or zone, this visits every instance while other writes wait.
     fn select(&self, target: &DrainTarget) -> Vec<Selection<'_>> {
         let services: Vec<&Service> = match target.service() {
             Some(name) => self.service(name).into_iter().collect(),
@@ -262,12 +270,13 @@ impl Registry {
             .collect()
     }
 
-    /// Returns the drains that cover any of the instances that `target` selects.
-    fn remaining_drains(&self, target: &DrainTarget) -> Vec<&Drain> {
+    /// Returns the drains that cover any of the selected instances.
+    fn remaining_drains(&self, selections: &[Selection<'_>]) -> Vec<&Drain> {
         let mut drains = Vec::new();
-        for Selection { service, instances } in self.select(target) {
-            let covering = |instance| self.drains.covering(service.name(), instance);
-            drains.extend(instances.into_iter().map(Arc::as_ref).filter_map(covering));
+        for Selection { service, instances } in selections {
+            let covering =
+                |instance: &&Arc<Instance>| self.drains.covering(service.name(), instance);
+            drains.extend(instances.iter().filter_map(covering));
         }
 
         drains.sort_by_key(|drain| &drain.target);

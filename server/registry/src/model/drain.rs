@@ -8,7 +8,7 @@ use imbl::OrdMap;
 
 use crate::model::group::Group;
 use crate::model::instance::Instance;
-use crate::model::name::{Address, GroupName, ServiceName};
+use crate::model::name::{Address, GroupName, Host, ServiceName, Zone};
 use crate::model::text::{Author, Reason, RequestId};
 use crate::model::timestamp::Timestamp;
 
@@ -50,21 +50,34 @@ impl DrainTarget {
         instance: &Instance,
     ) -> impl Iterator<Item = Self> + use<> {
         let itself = Self::Instance(service.clone(), instance.id().clone());
-
-        // A Pod's address says nothing about its machine, and another region's addresses and zone
-        // names may coincide with ours.
-        let is_self_registered = instance.origin().is_none();
-        let host = is_self_registered.then(|| Self::Host(instance.address().canonical_host()));
-        let is_local = !instance.group().is_remote();
-        let zone = is_local.then(|| Self::Zone(instance.zone().clone()));
+        let host = host_of(instance).map(Self::Host);
+        let zone = zone_of(instance).cloned().map(Self::Zone);
 
         std::iter::once(itself).chain(host).chain(zone)
     }
 
     /// Returns whether the target includes this instance of `service`.
     pub fn selects(&self, service: &ServiceName, instance: &Instance) -> bool {
-        Self::selecting(service, instance).any(|target| target == *self)
+        // A host or zone drain asks this of every instance, so avoid building all of its targets.
+        match self {
+            Self::Instance(name, id) => name == service && id == instance.id(),
+            Self::Host(host) => host_of(instance).as_ref() == Some(host),
+            Self::Zone(zone) => zone_of(instance) == Some(zone),
+        }
     }
+}
+
+/// Returns the instance's machine. The address of a Pod or of another region's instance doesn't
+/// identify one.
+fn host_of(instance: &Instance) -> Option<Host> {
+    let is_self_registered = instance.origin().is_none();
+    is_self_registered.then(|| instance.address().canonical_host())
+}
+
+/// Returns the instance's zone, unless it's in another region, whose names may coincide with ours.
+fn zone_of(instance: &Instance) -> Option<&Zone> {
+    let is_local = !instance.group().is_remote();
+    is_local.then(|| instance.zone())
 }
 
 /// Formats the drain as a clause, such as "an operator drained host 10.0.0.7 (bad RAM)".

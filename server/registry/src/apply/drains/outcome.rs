@@ -19,11 +19,15 @@ use crate::plural::pluralize;
 const WARNINGS_MAX: usize = 20;
 
 impl Registry {
-    pub(super) fn drain_outcome(&self, target: &DrainTarget, warnings: Vec<Notice>) -> Outcome {
-        let services = self.select(target).into_iter().map(affected_service);
+    pub(super) fn drain_outcome(
+        &self,
+        target: &DrainTarget,
+        selections: Vec<Selection<'_>>,
+        warnings: Vec<Notice>,
+    ) -> Outcome {
         Outcome::DrainSet {
-            revision: self.drain_revision(target),
-            services: services.collect(),
+            revision: self.revision_of(target, &selections),
+            services: selections.into_iter().map(affected_service).collect(),
             warnings,
         }
     }
@@ -31,27 +35,30 @@ impl Registry {
     /// Returns a revision that the callers of every selected service will ack, and that includes
     /// the target's latest change.
     pub(in crate::apply) fn drain_revision(&self, target: &DrainTarget) -> Revision {
-        let revisions: Vec<_> = match target.service() {
-            Some(name) => self
-                .service(name)
-                .map(Service::revision)
-                .into_iter()
-                .collect(),
-            None => {
-                let selections = self.select(target).into_iter();
-                selections.map(|each| each.service.revision()).collect()
-            }
+        self.revision_of(target, &self.select(target))
+    }
+
+    fn revision_of(&self, target: &DrainTarget, selections: &[Selection<'_>]) -> Revision {
+        let revision = match target.service() {
+            Some(name) => self.service(name).map(Service::revision),
+            None => selections.iter().map(|each| each.service.revision()).min(),
         };
-        revisions.into_iter().min().unwrap_or_default()
+        revision.unwrap_or_default()
     }
 
     /// Returns the warnings for a request that has been applied, most serious first.
-    pub(super) fn drain_warnings(&self, request: &SetDrain) -> Vec<Notice> {
+    pub(super) fn drain_warnings(
+        &self,
+        request: &SetDrain,
+        selections: &[Selection<'_>],
+    ) -> Vec<Notice> {
         let target = &request.target;
         let mut warnings = match request.adjustment {
-            Adjustment::Drain(_) | Adjustment::DrainProcess(_) => self.capacity_warnings(target),
+            Adjustment::Drain(_) | Adjustment::DrainProcess(_) => {
+                capacity_warnings(target, selections)
+            }
             Adjustment::Undrain => {
-                let remaining = self.remaining_drains(target);
+                let remaining = self.remaining_drains(selections);
                 remaining.into_iter().map(still_drained_warning).collect()
             }
         };
@@ -70,45 +77,42 @@ impl Registry {
         }
         warnings
     }
+}
 
-    fn capacity_warnings(&self, target: &DrainTarget) -> Vec<Notice> {
-        let selections = self.select(target);
-        if selections.is_empty() {
-            return vec![empty_target_warning(target)];
-        }
-
-        let mut outages = Vec::new();
-        let mut fallbacks = Vec::new();
-        let mut shortages = Vec::new();
-        for Selection { service, instances } in selections {
-            // Without a route, the service has no traffic to lose.
-            let Some(route) = service.route() else {
-                continue;
-            };
-
-            let tallies = service.tally();
-            let serving = service.destination(route, &tallies).groups;
-            if serving.is_empty() {
-                let name = service.name();
-                let text = format!("{name} has no ready instances, so all requests will fail");
-                outages.push(Notice::new(text, target.undrain_step()));
-                continue;
-            }
-
-            let weighted = route.weights.iter().map(|(group, _)| group);
-            for group in
-                weighted.filter(|group| instances.iter().any(|each| each.group() == *group))
-            {
-                if serving.contains(&group) {
-                    shortages.extend(shortage_warning(service, group));
-                } else {
-                    let text = describe_fallback(service, group, &serving);
-                    fallbacks.push(Notice::new(text, target.undrain_step()));
-                }
-            }
-        }
-        [outages, fallbacks, shortages].concat()
+fn capacity_warnings(target: &DrainTarget, selections: &[Selection<'_>]) -> Vec<Notice> {
+    if selections.is_empty() {
+        return vec![empty_target_warning(target)];
     }
+
+    let mut outages = Vec::new();
+    let mut fallbacks = Vec::new();
+    let mut shortages = Vec::new();
+    for Selection { service, instances } in selections {
+        // Without a route, the service has no traffic to lose.
+        let Some(route) = service.route() else {
+            continue;
+        };
+
+        let tallies = service.tally();
+        let serving = service.destination(route, &tallies).groups;
+        if serving.is_empty() {
+            let name = service.name();
+            let text = format!("{name} has no ready instances, so all requests will fail");
+            outages.push(Notice::new(text, target.undrain_step()));
+            continue;
+        }
+
+        let weighted = route.weights.iter().map(|(group, _)| group);
+        for group in weighted.filter(|group| instances.iter().any(|each| each.group() == *group)) {
+            if serving.contains(&group) {
+                shortages.extend(shortage_warning(service, group));
+            } else {
+                let text = describe_fallback(service, group, &serving);
+                fallbacks.push(Notice::new(text, target.undrain_step()));
+            }
+        }
+    }
+    [outages, fallbacks, shortages].concat()
 }
 
 fn affected_service(Selection { service, instances }: Selection<'_>) -> AffectedService {
