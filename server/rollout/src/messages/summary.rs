@@ -22,7 +22,7 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> F
     let Some(bakes) = bakes else {
         return Finding::new(
             Cause::NoData,
-            "an operator ended the bake early, so there is no verdict",
+            "the bake was skipped or ended early, so there is no verdict",
         );
     };
 
