@@ -125,7 +125,11 @@ def other_source(run):
         run.cleanup.callback(trimtab, f"source remove {source} --force", may_fail=True)
     b = Stream(run, "certs/source/b", "b")
     b.activate()
-    require(not b.set_instances({"of-b": "127.0.0.2:80"}), "source b cannot set its instance")
+    # The registry rejects loopback addresses, so use spare ports at the program's address.
+    at_run = fixture.instance_of("by-run", "mixed")["address"]
+    host = at_run.rpartition(":")[0]
+    at_b = f"{host}:8100"
+    require(not b.set_instances({"of-b": at_b}), "source b cannot set its instance")
     before = fixture.instances("mixed")
     require(len(before) == 2, f"the instances are {before}")
 
@@ -142,10 +146,10 @@ def other_source(run):
     a = Stream(run, "certs/source/a", "a")
     a.activate()
     rejected = a.set_instances(
-        {"of-b": "127.0.0.3:80", "by-run": "127.0.0.4:80", "of-a": "127.0.0.5:80"}
+        {"of-b": f"{host}:8101", "by-run": f"{host}:8102", "of-a": f"{host}:8103"}
     )
     require(rejected == {"of-b", "by-run"}, f"the rejected instances are {rejected}")
-    a.set_instances({"at-b": "127.0.0.2:80", "at-run": "127.0.0.1:8099"})
+    a.set_instances({"at-b": at_b, "at-run": at_run})
     a.set_instances({})
     require(a.exchange({"services": {}}), "the empty list of services got no response")
 
