@@ -110,7 +110,11 @@ def revert_over_quota(run):
     seconds = await_recovery(old_name)
     cart.await_share(old_name, 100)
     require(cart.group(old_name)["ready"] == 2, "the quota had no effect")
+
     cart.shop("delete quota pods")
+    # After so many rejected Pods, the ReplicaSet controller may back off for over ten minutes.
+    # Any change to the ReplicaSet makes it retry immediately.
+    cart.shop(f"annotate replicaset cart-{old_name} quota=deleted --overwrite")
     cart.await_end(run, "Healthy", old)
     cart.await_pods(3)
     return f"two of three Pods had 90% of traffic after {seconds:.0f} s, and then all of it"
