@@ -40,12 +40,16 @@ pub fn user_command(program: impl AsRef<OsStr>, arguments: &[&str]) -> Command {
 ///
 /// # Panics
 ///
-/// Panics if the test binary isn't in a Cargo target directory.
+/// Panics if the example hasn't been built.
 pub fn example(name: &str) -> Command {
-    // Cargo builds tests in `target/*/deps`, and examples in `target/*/examples`.
+    // Examples are in `target/*/examples`, but the test binary's depth is up to Cargo.
     let test = std::env::current_exe().expect("a path");
-    let built = test.ancestors().nth(2).expect("a target directory");
-    user_command(built.join("examples").join(name), &[])
+    let program = test
+        .ancestors()
+        .map(|directory| directory.join("examples").join(name))
+        .find(|program| program.is_file())
+        .expect("an example that has been built");
+    user_command(program, &[])
 }
 
 /// Prevents `command` from inheriting `TRIMTAB_*` environment variables.
