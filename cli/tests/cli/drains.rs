@@ -3,6 +3,8 @@
 use std::fs::{self, File};
 
 use serde_json::json;
+use tokio::runtime::Runtime;
+use trimtab_client::Client;
 use trimtab_registry::command::SERVICES_PER_CHANGE_MAX;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
@@ -180,16 +182,24 @@ fn drain_of_many_services_is_only_confirmed_once_all_callers_ack() {
         .map(|service| registry.register(service, "v1", "a", "127.0.0.1:9041"))
         .collect();
 
-    let last = services.last().unwrap();
+    // The command waits for the first and last services in separate requests.
+    let (first, last) = (&services[0], &services[SERVICES_PER_CHANGE_MAX]);
+    let runtime = Runtime::new().unwrap();
+    let _caller = runtime.block_on(async {
+        let client = Client::new(&registry.endpoints()).unwrap();
+        client.service(first).connect().await.unwrap()
+    });
     let laggard = Laggard::watch(&registry.endpoints(), last);
-    registry.until(&["status", last], |status| status["callers"] == 1);
+    for service in [first, last] {
+        registry.until(&["status", service], |status| status["callers"] == 1);
+    }
 
     let drain = ["drain", "--host", "127.0.0.1", "--force", "--wait"];
     let drained = registry.run(&[&drain[..], &["--timeout", SHORT_TIMEOUT]].concat());
     assert_eq!(drained.code, Some(4), "{}", drained.stderr);
     let output = drained.stdout + &drained.stderr;
-    assert!(output.contains("0 of 1 callers"), "{output}");
-    assert!(!output.contains("there are no callers"), "{output}");
+    assert!(output.contains("1 of 2 callers"), "{output}");
+    assert!(!output.contains("1 of 1 callers"), "{output}");
 
     drop(laggard);
     let undrained = registry.run(&["undrain", "--host", "127.0.0.1", "--wait"]);
