@@ -30,7 +30,7 @@ impl BackgroundLoad {
         self.tasks.spawn(async move {
             let mut ticks = interval(period);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            for number in 0.. {
+            for number in 0..usize::MAX {
                 ticks.tick().await;
                 let sent_at = Instant::now();
                 request(number).await;

@@ -17,7 +17,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut catalog = CatalogClient::new(client.service("catalog").connect_lazy()?);
 
     let mut ticks = tokio::time::interval(Duration::from_millis(100));
-    for item_id in 0.. {
+    for item_id in 0..u64::MAX {
         ticks.tick().await;
         match catalog.get_item(GetItemRequest { item_id }).await {
             Ok(item) => {

@@ -58,7 +58,7 @@ impl Number {
     fn update(&self, change: impl Fn(f64) -> f64) {
         let update = |bits| Some(change(f64::from_bits(bits)).to_bits());
         self.0
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, update)
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, update)
             .unwrap();
     }
 }

@@ -149,7 +149,7 @@ impl State {
         let checksum = trimtab_proto::checksum(&bytes);
         let corrupted = self
             .corrupt_next
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
                 left.checked_sub(1)
             })
             .is_ok();

@@ -109,8 +109,6 @@ pub(super) fn shed_new_callers(
 
 /// Returns the machine's total memory or the process's lowest cgroup limit, whichever is smaller,
 /// in bytes.
-///
-/// The `sysinfo` crate can do this too, but only in versions that require Rust 1.95.
 pub(crate) fn system_limit(root: &Path) -> Option<usize> {
     let mut lowest = read_size(&root.join("proc/meminfo"), "MemTotal:")?;
 

@@ -123,7 +123,7 @@ impl Quota {
 
         let add = |used: usize| used.checked_add(amount).filter(|sum| *sum <= max);
         let used = &self.used[resource as usize];
-        let taken = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let taken = used.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
         taken.map(drop).map_err(|_| rejection)
     }
 

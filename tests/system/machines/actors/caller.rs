@@ -62,7 +62,7 @@ impl Caller {
 async fn call_steadily(balancer: &Balancer, slots: &Arc<Semaphore>) {
     let mut ticks = interval(INTERVAL);
     let mut follows = 0;
-    for item_id in 0.. {
+    for item_id in 0..u64::MAX {
         ticks.tick().await;
         let followed = balancer.revision();
         if followed != follows {
