@@ -49,8 +49,7 @@ jobs:
         with:
           key: ${{ matrix.part }}
           workspaces: ${{ matrix.part == 'lints' && '. -> target/lints' || '. -> target' }}
-      # .ci/install gets some tools from conda-forge.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: ./.github/actions/toolchains
       # Installing packages and creating network namespaces both require root.
       - name: .ci/${{ matrix.part }}
         run: |

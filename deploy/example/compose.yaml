@@ -53,7 +53,7 @@ services:
     restart: unless-stopped
 
   envoy:
-    image: envoyproxy/envoy:distroless-v1.40.0
+    image: envoyproxy/envoy:distroless-v1.40.2
     entrypoint: /usr/local/bin/envoy
     command: >-
       --config-path /var/lib/trimtab/envoy.json --disable-hot-restart --concurrency 2

@@ -107,7 +107,7 @@ gateway:
   # alone. Kubernetes scales an existing gateway to one Pod when you do, until the autoscaler
   # corrects it.
   replicas: 2
-  image: envoyproxy/envoy:distroless-v1.40.0
+  image: envoyproxy/envoy:distroless-v1.40.2
   # Worker threads per Pod.
   concurrency: 2
   # How long a terminating Pod keeps serving (minimum 30). Requests and streams still open after

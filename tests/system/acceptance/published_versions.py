@@ -5,7 +5,6 @@ The check has no network access, so run this file first to install the versions.
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,8 +23,10 @@ class Server(NamedTuple):
     requests: str = "shop.http"
 
 
+# Installed by `.ci/install --recipes`, because many of these versions predate the current Python.
+OLD_PYTHON = ROOT / "target/tools/old-python/bin/python3"
 # Ignores the system's packages, and leaves no bytecode in the source tree.
-PYTHON = f"{sys.executable} -S -B"
+PYTHON = f"{OLD_PYTHON} -S -B"
 DJANGO = Server("pip", f"{PYTHON} django_shop.py")
 FLASK = Server("pip", f"{PYTHON} flask_shop.py")
 FASTAPI = Server("pip", f"{PYTHON} fastapi_shop.py")
@@ -128,7 +129,7 @@ def install(upgrade, version):
 
     names = packages(upgrade, version)
     if upgrade.server.installer == "pip":
-        command = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--upgrade"]
+        command = [OLD_PYTHON, "-m", "pip", "install", "--quiet", "--no-compile", "--upgrade"]
         command += ["--only-binary=:all:", "--no-warn-conflicts", f"--target={target}"]
         command += [name.replace("@", "==") for name in names]
     else:
