@@ -65,7 +65,7 @@ impl Overload {
         let changes = routed.changes.iter();
         changes
             .filter_map(|change| Self::of_change(registry, change, rates))
-            .max_by_key(|overload| (overload.needs_force(), !overload.has_nothing_to_lose()))
+            .max_by_key(Self::needs_force)
     }
 
     fn of_change(registry: &Registry, change: &RouteChange, rates: &ErrorRates) -> Option<Self> {
@@ -92,12 +92,6 @@ impl Overload {
     /// Returns whether more requests would fail than are failing now.
     pub fn needs_force(&self) -> bool {
         self.error_rate.is_some_and(|rate| self.excess > rate)
-    }
-
-    /// Returns whether every request is failing. At any lower rate, the failures could have another
-    /// cause, and the overload would add to them.
-    pub(super) fn has_nothing_to_lose(&self) -> bool {
-        self.error_rate.is_some_and(|rate| rate >= 1.0)
     }
 
     /// Returns whether the release can only grow by taking machines from the new one.

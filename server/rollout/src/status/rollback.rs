@@ -112,7 +112,8 @@ pub fn rollback_advice(
         return RollbackAdvice::Unsafe(warning, action);
     }
 
-    if let Some(overload) = overload.filter(|overload| !overload.has_nothing_to_lose()) {
+    // The failures could have another cause, in which case the overload would add to them.
+    if let Some(overload) = overload {
         return RollbackAdvice::Unsafe(overload.warning(), action);
     }
 

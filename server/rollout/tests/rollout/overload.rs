@@ -73,10 +73,9 @@ fn release_that_was_outgrown_counts_as_small() {
 }
 
 #[test]
-fn rollback_to_a_small_release_is_only_recommended_if_nothing_could_get_worse() {
+fn rollback_to_a_small_release_always_comes_with_a_warning() {
     let log = deploy(100, 3);
-    assert!(matches!(advice(&log, Some(100)), RollbackAdvice::Safe(_)));
-    for error_percent in [None, Some(80)] {
+    for error_percent in [None, Some(80), Some(100)] {
         assert!(matches!(
             advice(&log, error_percent),
             RollbackAdvice::Unsafe(..)
