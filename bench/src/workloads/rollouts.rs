@@ -51,7 +51,7 @@ impl Service {
 
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let profile = trial.profile;
-    let cluster = trial.start(REPLICAS).await?;
+    let cluster = start_cluster(&trial).await?;
     let services: Vec<Service> = (0..profile.rollouts).map(Service::new).collect();
     register(&*cluster.connect(CONNECTIONS).await?, &services).await?;
     // One connection to each replica.
@@ -78,6 +78,15 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     trial.record(&case, "leader CPU with rollouts (% of a core)", rollout_cpu);
     trial.record(&case, ADDED_CPU, rollout_cpu - baseline_cpu);
     Ok(())
+}
+
+/// Starts the replicas with a long election timeout.
+///
+/// Together, they can saturate a two-core machine. Raft messages then queue behind load reports,
+/// since there's no TLS, and a change of leader would spoil the measurement.
+async fn start_cluster<'a>(trial: &Trial<'a>) -> Result<Cluster<'a>> {
+    let flags = vec!["--election-timeout=5s".to_owned()];
+    Cluster::start(trial.backend, REPLICAS, trial.directory, flags).await
 }
 
 async fn register(client: &dyn Client, services: &[Service]) -> Result<()> {

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use trimtab_proto::v1::Hello;
 
-use super::{REPLICAS, Service, callers, measure_leader_cpu, register};
+use super::{REPLICAS, Service, callers, measure_leader_cpu, register, start_cluster};
 use crate::backends::Cluster;
 use crate::counting_channel::Channels;
 use crate::error::{Error, Result};
@@ -31,7 +31,7 @@ enum CallerKind {
 
 pub(in crate::workloads) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let profile = trial.profile;
-    let cluster = trial.start(REPLICAS).await?;
+    let cluster = start_cluster(&trial).await?;
     let services: Vec<Service> = (0..profile.rollouts).map(Service::new).collect();
     register(&*cluster.connect(CONNECTIONS).await?, &services).await?;
     let channels = Channels::open(&cluster.connection_options(CHANNELS)).await?;
