@@ -192,8 +192,8 @@ const BOUNDS: &[Bound] = &[
         row(PICK, REQUEST_64, pick::BALANCER),
         Below(TimesRow(1.25, row(PICK, REQUEST_64, pick::CHANNEL))),
     ),
-    // Measured at 0.75. The two measurements are minutes apart, so allow for a change in the
-    // machine's speed.
+    // Measured at 0.75 to 0.85. The two measurements are minutes apart, so allow for a change in
+    // the machine's speed.
     bound(
         row("rollouts", ROLLOUTS, rollouts::ADDED_CPU),
         Below(TimesRow(

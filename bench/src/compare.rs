@@ -20,6 +20,9 @@ use crate::results::Results;
 use crate::server_args::ServerArgs;
 use crate::workloads::{Profile, Trial, WORKLOADS, Workload};
 
+/// How many extra rounds a workload gets for each regular one, if it misses a bound.
+const EXTRA_ROUNDS_FACTOR: usize = 3;
+
 pub(crate) const EXAMPLES: &str = "\
 Requires etcd 3.7, either on PATH or specified with --etcd (see docs/internals/performance.md).
 Servers and registered instances only use loopback addresses, and server data is deleted afterward.
@@ -141,12 +144,23 @@ pub(crate) async fn run(args: &CompareArgs) -> Result<()> {
         profile,
         backends: describe(&backends)?,
         failures: Vec::new(),
+        extended: Vec::new(),
         results: Results::default(),
     };
     log(&report.host.to_string());
 
     let ticks = CpuTicks::read()?;
-    run_all(&workloads, &backends, directory.path(), &mut report).await?;
+    let rounds = report.profile.rounds;
+    run_all(&workloads, &backends, rounds, directory.path(), &mut report).await?;
+
+    // With dozens of bounds and a few noisy rounds each, one is often missed by chance. The extra
+    // rounds are added to the earlier ones, so a real slowdown still shows in the median.
+    if args.check && report.failures.is_empty() {
+        let missed = missed_workloads(&workloads, &report.results);
+        report.extended = missed.iter().map(|workload| workload.name).collect();
+        let rounds = rounds * EXTRA_ROUNDS_FACTOR;
+        run_all(&missed, &backends, rounds, directory.path(), &mut report).await?;
+    }
     report.host.other_load = CpuTicks::read()?.other_load_since(ticks);
 
     if let Some(path) = &args.output {
@@ -172,6 +186,15 @@ pub(crate) async fn run(args: &CompareArgs) -> Result<()> {
         return Err(Error::Other(report.failures.join("\n")));
     }
     if args.check { verdicts.check() } else { Ok(()) }
+}
+
+/// Returns the workloads that don't meet all of their bounds.
+fn missed_workloads(workloads: &[&'static Workload], results: &Results) -> Vec<&'static Workload> {
+    let has_missed = |workload: &&Workload| {
+        let verdicts = bounds::evaluate(results, &[workload.name]);
+        verdicts.check().is_err()
+    };
+    workloads.iter().copied().filter(has_missed).collect()
 }
 
 /// Describes each backend for the report, failing if one isn't installed.
@@ -200,10 +223,11 @@ fn describe(backends: &[Box<dyn Backend>]) -> Result<Vec<BackendInfo>> {
 async fn run_all(
     workloads: &[&'static Workload],
     backends: &[Box<dyn Backend>],
+    rounds: usize,
     directory: &Path,
     report: &mut Report,
 ) -> Result<()> {
-    let plan = plan_runs(workloads, backends, report.profile.rounds);
+    let plan = plan_runs(workloads, backends, rounds);
     for (number, (workload, backend)) in plan.iter().enumerate() {
         let directory =
             tempfile::tempdir_in(directory).map_err(Error::io("create a data directory"))?;
@@ -272,6 +296,30 @@ mod tests {
     use super::*;
     use crate::Cli;
     use crate::backends::etcd::Etcd;
+    use crate::results::RowKey;
+    use crate::workloads::{long_windows, rollouts};
+
+    #[test]
+    fn only_workloads_that_miss_a_bound_get_extra_rounds() {
+        let mut results = Results::default();
+        let mut workloads = Vec::new();
+        for (name, metric, percent) in [
+            ("dependencies", rollouts::dependencies::ADDED_CPU, 1.0),
+            ("long-windows", long_windows::ADDED_CPU, 50.0),
+        ] {
+            let key = RowKey {
+                workload: name,
+                case: "1000 services",
+                metric,
+            };
+            results.add("trimtab", key, percent);
+            workloads.extend(WORKLOADS.iter().find(|workload| workload.name == name));
+        }
+
+        let missed = missed_workloads(&workloads, &results);
+        let names: Vec<&str> = missed.iter().map(|workload| workload.name).collect();
+        assert_eq!(names, ["long-windows"]);
+    }
 
     #[test]
     fn missing_binary_is_an_error() {

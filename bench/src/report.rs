@@ -19,6 +19,8 @@ pub(crate) struct Report {
     pub(crate) backends: Vec<BackendInfo>,
     /// A message for each failed run.
     pub(crate) failures: Vec<String>,
+    /// The workloads that got extra rounds because they missed a bound.
+    pub(crate) extended: Vec<&'static str>,
     #[serde(flatten)]
     pub(crate) results: Results,
 }
@@ -42,6 +44,11 @@ impl Report {
 
     fn write(&self, out: &mut String) -> fmt::Result {
         writeln!(out, "{}; {} rounds.\n", self.host, self.profile.rounds)?;
+        if !self.extended.is_empty() {
+            let names = self.extended.join(", ");
+            writeln!(out, "Extra rounds after missing a bound: {names}.\n")?;
+        }
+
         writeln!(
             out,
             "| backend | version | persisted before acknowledging a write |"
