@@ -74,6 +74,15 @@ def update_without_sync(run):
     )
 
 
+@contextmanager
+def frozen_kubelet():
+    execute(["pkill", "-STOP", "--exact", "kubelet"])
+    try:
+        yield
+    finally:
+        execute(["pkill", "-CONT", "--exact", "kubelet"])
+
+
 def two_syncs(run):
     """Only reports failover times. server/src/instances/sources.rs tests them in simulated time."""
 
@@ -96,9 +105,11 @@ def two_syncs(run):
     time.sleep(2 * SETTLE_SECONDS)
     require(fixture.revisions() == before, "idle sync controllers created a revision")
 
-    status, started_at = fixture.source(), time.monotonic()
-    fixture.send_signal(status["active"], signal.SIGKILL)
-    killed = await_takeover(started_at, 101, status["standby"][0])
+    # Otherwise, the container could restart and take over before the standby's next heartbeat.
+    with frozen_kubelet():
+        status, started_at = fixture.source(), time.monotonic()
+        fixture.send_signal(status["active"], signal.SIGKILL)
+        killed = await_takeover(started_at, 101, status["standby"][0])
     fixture.await_syncs()
 
     status, started_at = fixture.source(), time.monotonic()
