@@ -42,7 +42,7 @@ pub(crate) struct CompareArgs {
     #[arg(long)]
     quick: bool,
     /// Exit with status 1 if a performance bound is missed or has no data, or with 75 if the
-    /// machine was too busy to tell
+    /// machine was too busy to tell. A workload that misses a bound gets extra rounds first
     #[arg(long, conflicts_with_all = ["quick", "backends", "instances", "services"])]
     check: bool,
     /// Run only these workloads
