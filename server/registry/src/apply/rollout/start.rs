@@ -181,16 +181,18 @@ impl Registry {
     pub(super) fn check_rollout_limit(&self) -> Result<(), Rejection> {
         // Only count rollouts that have something to analyze. A completed rollout can wait weeks
         // for its teardown, and a deleted service's can wait a day. Neither should block others.
-        let running = || {
-            self.rollouts
-                .open()
-                .filter(|rollout| self.has_instances(rollout))
+        let reaches = |limit, is_counted: fn(&Rollout) -> bool| {
+            let counted = self.rollouts.open().filter(|rollout| is_counted(rollout));
+            let counted = Vec::from_iter(counted);
+            let running = counted.iter().filter(|rollout| self.has_instances(rollout));
+            // Looking up thousands of services is slow, and only matters at the limit.
+            counted.len() >= limit && running.count() >= limit
         };
-        let live = running().filter(|rollout| rollout.is_live());
-        let monitored = running().filter(|rollout| rollout.phase == Phase::Monitoring);
-        let (kind, limit) = if live.count() >= LIVE_ROLLOUTS_MAX {
+        let is_monitored = |rollout: &Rollout| rollout.phase == Phase::Monitoring;
+
+        let (kind, limit) = if reaches(LIVE_ROLLOUTS_MAX, Rollout::is_live) {
             ("in progress", LIVE_ROLLOUTS_MAX)
-        } else if monitored.count() >= MONITORED_ROLLOUTS_MAX {
+        } else if reaches(MONITORED_ROLLOUTS_MAX, is_monitored) {
             ("in their hour of monitoring", MONITORED_ROLLOUTS_MAX)
         } else {
             return Ok(());
