@@ -275,7 +275,10 @@ async fn timeout_covers_headers_and_body() {
         .send()
         .await
         .unwrap();
+
+    // Auto-advance would take the balancer through the whole timeout a millisecond at a time.
     tokio::time::pause();
+    tokio::time::advance(WAIT_TIMEOUT).await;
     assert!(response.text().await.unwrap_err().is_timeout());
 }
 

@@ -121,11 +121,11 @@ impl Team {
         let from_alarms = service
             .groups()
             .map(|group| &group.name)
+            .filter(|name| self.builds[name.as_str()] == Build::Bad)
             .filter(|name| {
                 rollback_advice(registry, service, name, None, &[], &Default::default())
                     != RollbackAdvice::Unavailable
             })
-            .filter(|name| self.builds[name.as_str()] == Build::Bad)
             .map(|name| NextStep::new("", Verb::Rollback).target(name));
 
         let steps = self.advice.iter().cloned().chain(from_alarms);
