@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tracing::{Level, debug, enabled, info, warn};
 use trimtab_registry::command::{Command, ExpireLeases};
 use trimtab_registry::instance::LeaseKey;
@@ -24,8 +24,8 @@ use crate::wall_clock;
 
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Delay before the next lease check when the previous command hit its size limit. The delay gives
-/// other writes a chance to commit.
+/// Delay between applying a command that hit its size limit and the next lease check. The delay
+/// gives other writes a chance to commit.
 pub const BACKLOG_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum number of instances or protections to log per check.
@@ -156,17 +156,22 @@ impl LessorTask {
                 log_changes(changes);
                 self.log_reasons(changes);
             }
-            if Lessor::may_have_more(&command) {
-                ticks.reset_after(BACKLOG_INTERVAL);
-            }
+            let has_backlog = Lessor::may_have_more(&command);
 
             let handle = handle.clone();
             // Propose in a separate task, so that a slow Raft log can't stall the lease clock.
-            tokio::spawn(async move {
+            let proposal = tokio::spawn(async move {
                 if let Err(error) = handle.propose_expiry(&command).await {
                     debug!(%error, "failed to apply lease changes; retrying");
                 }
             });
+
+            // These commands have priority, so proposing them faster than they're applied would
+            // hold up other writes.
+            let next_check_at = last_check_at + CHECK_INTERVAL;
+            if has_backlog && timeout_at(next_check_at, proposal).await.is_ok() {
+                ticks.reset_after(BACKLOG_INTERVAL);
+            }
         }
     }
 
