@@ -147,7 +147,7 @@ const BOUNDS: &[Bound] = &[
     ),
     bound(row("expiry", EXPIRY, expiry::REMOVED), Below(Fixed(1.0))),
     // Mass expiry shouldn't slow down other requests. The allowance is generous because a p99 over
-    // a few seconds varies by 50% between runs.
+    // one second varies by 50% between runs.
     bound(
         row("expiry", EXPIRY, expiry::LOOKUP_DURING),
         Below(TimesRow(2.0, row("expiry", EXPIRY, expiry::LOOKUP_BEFORE))),

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::time::sleep;
+use futures_util::{TryStreamExt, stream};
+use tokio::time::{sleep, sleep_until};
 
 use super::register::{CONNECTIONS, TTL, register_all};
 use super::{Trial, keepalive};
@@ -22,8 +23,12 @@ pub(crate) const REGISTER_DURING: &str = "registration p99 during expiry (ms)";
 const EXPIRING_PER_SERVICE: usize = 40;
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long to measure baseline latency before the leases expire.
-const BASELINE_DURATION: Duration = Duration::from_secs(1);
+/// Number of services to poll at a time. Under load, looking up every service in turn takes longer
+/// than the removal that's being timed.
+const POLLERS: usize = 8;
+/// How long to measure latency before the leases expire, and the minimum for measuring it
+/// afterward. Over a much shorter window, the p99 is just the single worst stall.
+const LATENCY_WINDOW: Duration = Duration::from_secs(1);
 /// Number of background clients of each type (registration and lookup).
 const BACKGROUND_CLIENTS: usize = 8;
 const STREAMS: usize = 40;
@@ -56,22 +61,19 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         spawn_background_clients(&mut background, &client, services + number);
     }
 
-    let baseline_start = expires_at
-        .checked_sub(BASELINE_DURATION)
-        .unwrap_or(expires_at);
-    sleep(baseline_start.saturating_duration_since(Instant::now())).await;
+    let baseline_start = expires_at.checked_sub(LATENCY_WINDOW).unwrap_or(expires_at);
+    sleep_until(baseline_start.into()).await;
     // Discard the warmup samples.
     background.take_p99();
-    while Instant::now() < expires_at {
-        // Poll during the baseline too, so that both phases see the same lookup load.
-        wait_until_at_most(&client, services, PER_SERVICE, expires_at).await?;
-        sleep(POLL_INTERVAL).await;
-    }
-    let before = background.take_p99();
 
-    let remaining_instances = PER_SERVICE - EXPIRING_PER_SERVICE;
-    let removal_delay =
-        wait_until_at_most(&client, services, remaining_instances, expires_at).await?;
+    // Poll during the baseline too, so that both phases see the same lookup load.
+    let baseline = async {
+        sleep_until(expires_at.into()).await;
+        Ok(background.take_p99())
+    };
+    let removal = wait_for_removal(&*client, services, expires_at);
+    let (before, removal_delay) = tokio::try_join!(baseline, removal)?;
+    sleep_until((expires_at + LATENCY_WINDOW).into()).await;
     let during = background.take_p99();
 
     let case = format!("{} expiring leases", expiring_leases.len());
@@ -115,23 +117,27 @@ fn spawn_background_clients(
     });
 }
 
-/// Waits until no service has more than `instances_max` instances. Returns the time since
-/// `expires_at`.
-async fn wait_until_at_most(
-    client: &Arc<dyn Client>,
+/// Waits until only live instances remain in every service. Returns the time since `expires_at`.
+async fn wait_for_removal(
+    client: &dyn Client,
     services: usize,
-    instances_max: usize,
     expires_at: Instant,
 ) -> Result<Duration> {
-    for service in 0..services {
+    let live_instances = PER_SERVICE - EXPIRING_PER_SERVICE;
+    let poll = async |service| {
         let service = service_name("expiry", service);
-        while client.lookup(0, &service).await?.instance_count()? > instances_max {
+        while client.lookup(0, &service).await?.instance_count()? > live_instances {
             if expires_at.elapsed() > REMOVAL_TIMEOUT {
                 let what = format!("instances of {service} to expire");
                 return Err(Error::Timeout(what, REMOVAL_TIMEOUT));
             }
             sleep(POLL_INTERVAL).await;
         }
-    }
+        Ok(())
+    };
+
+    stream::iter((0..services).map(Ok))
+        .try_for_each_concurrent(POLLERS, poll)
+        .await?;
     Ok(expires_at.elapsed())
 }
