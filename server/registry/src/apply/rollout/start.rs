@@ -182,8 +182,8 @@ impl Registry {
         // Only count rollouts that have something to analyze. A completed rollout can wait weeks
         // for its teardown, and a deleted service's can wait a day. Neither should block others.
         let reaches = |limit, is_counted: fn(&Rollout) -> bool| {
-            let counted = self.rollouts.open().filter(|rollout| is_counted(rollout));
-            let counted = Vec::from_iter(counted);
+            let open = self.rollouts.open();
+            let counted: Vec<_> = open.filter(|rollout| is_counted(rollout)).collect();
             let running = counted.iter().filter(|rollout| self.has_instances(rollout));
             // Looking up thousands of services is slow, and only matters at the limit.
             counted.len() >= limit && running.count() >= limit
