@@ -22,8 +22,7 @@ use super::table::LeaseTable;
 /// several calls.
 const CHECKS_PER_TICK_MAX: usize = 16_384;
 
-/// Maximum number of leases per command. Applying a full command blocks other changes for about a
-/// millisecond.
+/// Maximum number of leases per command, which limits how long applying one blocks other changes.
 pub(super) const LEASES_PER_COMMAND_MAX: usize = 512;
 
 /// The leases of all instances.
