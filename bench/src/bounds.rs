@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use crate::error::{Error, Result};
-use crate::report::{TRIMTAB, TRIMTAB_TLS, format_number};
+use crate::report::{TRIMTAB, TRIMTAB_TLS, format_number, is_trimtab};
 use crate::results::{Results, RowKey};
 use crate::workloads::{
     RATE, deploy, expiry, failover, fleet, herd, keepalive, learners, long_windows, lookup, memory,
@@ -240,29 +240,44 @@ const BOUNDS: &[Bound] = &[
 pub(crate) struct Verdicts {
     /// A Markdown table, or an empty string if no bounds were evaluated.
     pub(crate) table: String,
-    /// One message for each bound that was missed or has no data.
+    /// One message for each bound that Trimtab missed or has no data for.
     failures: Vec<String>,
+    /// One message for each bound whose reference backend has no data.
+    unknown: Vec<String>,
 }
 
 impl Verdicts {
-    /// Returns an error if any bound was missed or has no data, or if none were evaluated.
+    pub(crate) fn has_failures(&self) -> bool {
+        !self.failures.is_empty()
+    }
+
+    /// Returns an error unless some bounds were evaluated and all of them were met. The error is
+    /// [`Error::Inconclusive`] if the only problem is a lack of data to compare Trimtab with.
     pub(crate) fn check(&self) -> Result<()> {
         if self.table.is_empty() {
             return Err(Error::Other(
                 "the selected workloads have no bounds".to_owned(),
             ));
         }
-        if self.failures.is_empty() {
-            return Ok(());
+
+        if self.has_failures() {
+            let failures = self.failures.join("\n  ");
+            return Err(Error::Other(format!(
+                "performance check failed:\n  {failures}"
+            )));
         }
-        let failures = self.failures.join("\n  ");
-        Err(Error::Other(format!(
-            "performance check failed:\n  {failures}"
-        )))
+
+        if !self.unknown.is_empty() {
+            let unknown = self.unknown.join("\n  ");
+            return Err(Error::Inconclusive(format!(
+                "a reference backend failed. If it timed out, use a faster machine:\n  {unknown}"
+            )));
+        }
+        Ok(())
     }
 }
 
-/// Evaluates every bound for `workloads`, treating missing results as failures.
+/// Evaluates every bound for `workloads`. A bound with missing results never passes.
 pub(crate) fn evaluate(results: &Results, workloads: &[&str]) -> Verdicts {
     let mut verdicts = Verdicts::default();
     for bound in BOUNDS {
@@ -283,17 +298,24 @@ pub(crate) fn evaluate(results: &Results, workloads: &[&str]) -> Verdicts {
             [measured, limit].map(|value| value.map_or("?".into(), format_number));
         let required = format!("{direction} {shown_limit}{origin}");
 
-        let (verdict, failure) = match (measured, limit, &bound.limit) {
+        let verdict = match (measured, limit, &bound.limit) {
             (Err(NoData { backend }), ..) | (_, Err(NoData { backend }), _) => {
-                ("**no data**", Some(format!("no data from {backend}")))
+                let message = format!("{name}: no data from {backend}");
+                if is_trimtab(backend) {
+                    verdicts.failures.push(message);
+                } else {
+                    verdicts.unknown.push(message);
+                }
+                "**no data**"
             }
-            (Ok(measured), Ok(limit), Above(_)) if measured > limit => ("yes", None),
-            (Ok(measured), Ok(limit), Below(_)) if measured < limit => ("yes", None),
-            _ => ("**no**", Some(format!("{shown_value} is not {required}"))),
+            (Ok(measured), Ok(limit), Above(_)) if measured > limit => "yes",
+            (Ok(measured), Ok(limit), Below(_)) if measured < limit => "yes",
+            _ => {
+                let message = format!("{name}: {shown_value} is not {required}");
+                verdicts.failures.push(message);
+                "**no**"
+            }
         };
-        if let Some(failure) = failure {
-            verdicts.failures.push(format!("{name}: {failure}"));
-        }
 
         // Writing to a `String` can't fail.
         let _written = writeln!(
@@ -407,12 +429,19 @@ mod tests {
     }
 
     #[test]
-    fn check_fails_without_data_from_etcd() {
+    fn check_is_inconclusive_without_data_from_etcd() {
         let failure = check_register(&[("null", 40.0), ("trimtab", 21.0)]);
+        assert_fails(failure.clone(), "inconclusive");
         assert_fails(
             failure,
             "64 in flight, throughput (ops/s): no data from etcd",
         );
+    }
+
+    #[test]
+    fn missed_bound_fails_even_without_data_from_etcd() {
+        let failure = check_register(&[("null", 40.0), ("trimtab", 19.0)]);
+        assert_fails(failure, "performance check failed");
     }
 
     #[test]

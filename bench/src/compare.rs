@@ -15,7 +15,7 @@ use crate::bounds;
 use crate::error::{Error, Result};
 use crate::host_info::{CpuTicks, HostInfo};
 use crate::process::raise_file_limit;
-use crate::report::{BackendInfo, Report};
+use crate::report::{BackendInfo, FailedRun, Report, is_trimtab};
 use crate::results::Results;
 use crate::server_args::ServerArgs;
 use crate::workloads::{Profile, Trial, WORKLOADS, Workload};
@@ -41,8 +41,8 @@ pub(crate) struct CompareArgs {
     /// Run a short smoke test of each workload, without evaluating bounds
     #[arg(long)]
     quick: bool,
-    /// Exit with status 1 if a performance bound is missed or has no data, or with 75 if the
-    /// machine was too busy to tell. A workload that misses a bound gets extra rounds first
+    /// Exit with status 1 if Trimtab fails a run or misses a bound, or with 75 if the machine was
+    /// busy or a bound has no reference data. A workload that misses a bound gets extra rounds
     #[arg(long, conflicts_with_all = ["quick", "backends", "instances", "services"])]
     check: bool,
     /// Run only these workloads
@@ -155,7 +155,7 @@ pub(crate) async fn run(args: &CompareArgs) -> Result<()> {
 
     // With dozens of bounds and a few noisy rounds each, one is often missed by chance. The extra
     // rounds are added to the earlier ones, so a real slowdown still shows in the median.
-    if args.check && report.failures.is_empty() {
+    if args.check && check_runs(&report.failures, args.check).is_ok() {
         let missed = missed_workloads(&workloads, &report.results);
         report.extended = missed.iter().map(|workload| workload.name).collect();
         let rounds = rounds * EXTRA_ROUNDS_FACTOR;
@@ -180,20 +180,35 @@ pub(crate) async fn run(args: &CompareArgs) -> Result<()> {
         .map_err(Error::io("print the results"))?;
 
     if args.check && report.host.was_busy() {
-        return Err(Error::Inconclusive);
+        let reason = "other processes were using the CPU. Rerun on an idle machine";
+        return Err(Error::Inconclusive(reason.to_owned()));
     }
-    if !report.failures.is_empty() {
-        return Err(Error::Other(report.failures.join("\n")));
-    }
+    check_runs(&report.failures, args.check)?;
     if args.check { verdicts.check() } else { Ok(()) }
 }
 
-/// Returns the workloads that don't meet all of their bounds.
+/// Returns an error if a run failed.
+///
+/// When checking bounds, only Trimtab's runs count. etcd times out on a slow machine, which only
+/// matters if it leaves a bound without data.
+fn check_runs(failures: &[FailedRun], is_checking_bounds: bool) -> Result<()> {
+    let messages: Vec<&str> = failures
+        .iter()
+        .filter(|run| !is_checking_bounds || is_trimtab(run.backend))
+        .map(|run| run.message.as_str())
+        .collect();
+
+    if messages.is_empty() {
+        Ok(())
+    } else {
+        Err(Error::Other(messages.join("\n")))
+    }
+}
+
+/// Returns the workloads in which Trimtab missed a bound.
 fn missed_workloads(workloads: &[&'static Workload], results: &Results) -> Vec<&'static Workload> {
-    let has_missed = |workload: &&Workload| {
-        let verdicts = bounds::evaluate(results, &[workload.name]);
-        verdicts.check().is_err()
-    };
+    let has_missed =
+        |workload: &&Workload| bounds::evaluate(results, &[workload.name]).has_failures();
     workloads.iter().copied().filter(has_missed).collect()
 }
 
@@ -253,9 +268,12 @@ async fn run_all(
             plan.len()
         ));
         if let Err(error) = result {
-            let failure = format!("{run} failed: {error}");
-            log(&failure);
-            report.failures.push(failure);
+            let message = format!("{run} failed: {error}");
+            log(&message);
+            report.failures.push(FailedRun {
+                backend: backend.name(),
+                message,
+            });
         }
     }
     Ok(())
@@ -319,6 +337,18 @@ mod tests {
         let missed = missed_workloads(&workloads, &results);
         let names: Vec<&str> = missed.iter().map(|workload| workload.name).collect();
         assert_eq!(names, ["long-windows"]);
+    }
+
+    #[test]
+    fn only_trimtabs_failed_runs_count_when_checking_bounds() {
+        let failed = |backend| {
+            let message = "timed out".to_owned();
+            [FailedRun { backend, message }]
+        };
+        assert!(check_runs(&failed("etcd"), false).is_err());
+        assert!(check_runs(&failed("etcd"), true).is_ok());
+        assert!(check_runs(&failed("trimtab"), true).is_err());
+        assert!(check_runs(&failed("trimtab-tls"), true).is_err());
     }
 
     #[test]

@@ -24,8 +24,9 @@ pub(crate) enum Error {
     /// The backend does not support the request.
     #[error("operation not supported by this backend")]
     Unsupported,
-    #[error("inconclusive, because other processes were using the CPU. Rerun on an idle machine")]
-    Inconclusive,
+    /// The run says nothing about whether Trimtab meets its bounds, for the given reason.
+    #[error("inconclusive, because {0}")]
+    Inconclusive(String),
     #[error("{0}")]
     Other(String),
 }

@@ -65,7 +65,7 @@ async fn main() -> ExitCode {
         Err(error) => {
             log(&format!("trimtab-bench: {error}"));
             match error {
-                Error::Inconclusive => ExitCode::from(EX_TEMPFAIL),
+                Error::Inconclusive(_) => ExitCode::from(EX_TEMPFAIL),
                 _ => ExitCode::FAILURE,
             }
         }

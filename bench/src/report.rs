@@ -12,13 +12,17 @@ use crate::workloads::Profile;
 pub(crate) const TRIMTAB: &str = "trimtab";
 pub(crate) const TRIMTAB_TLS: &str = "trimtab-tls";
 
+/// Returns whether `backend` is under test, rather than a reference to compare Trimtab with.
+pub(crate) fn is_trimtab(backend: &str) -> bool {
+    [TRIMTAB, TRIMTAB_TLS].contains(&backend)
+}
+
 #[derive(Debug, Serialize)]
 pub(crate) struct Report {
     pub(crate) host: HostInfo,
     pub(crate) profile: Profile,
     pub(crate) backends: Vec<BackendInfo>,
-    /// A message for each failed run.
-    pub(crate) failures: Vec<String>,
+    pub(crate) failures: Vec<FailedRun>,
     /// The workloads that got extra rounds because they missed a bound.
     pub(crate) extended: Vec<&'static str>,
     #[serde(flatten)]
@@ -30,6 +34,12 @@ pub(crate) struct BackendInfo {
     pub(crate) name: &'static str,
     pub(crate) version: String,
     pub(crate) durability: &'static str,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct FailedRun {
+    pub(crate) backend: &'static str,
+    pub(crate) message: String,
 }
 
 impl Report {
@@ -89,7 +99,7 @@ impl Report {
 
         writeln!(out)?;
         for failure in &self.failures {
-            writeln!(out, "- {failure}")?;
+            writeln!(out, "- {}", failure.message)?;
         }
         Ok(())
     }
